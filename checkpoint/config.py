@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from annotated_types import Interval, Unit
 
@@ -131,6 +131,8 @@ class CommandFacts:
     """The settings that the command leaves to its hardware; see `orchestrator.config.unset`."""
     from_model: list[str] | None = field(default=None, hash=False)
     """The settings that the command leaves to the model's config.json, where a resume reads them again, if known."""
+    full_layout: dict[str, Any] = field(default_factory=dict, hash=False)
+    """While too few nodes make the run use fewer stages: the settings of `layout` to which it returns."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -142,6 +142,10 @@ class MeshActor:
         """Return the free memory of this machine and its GPUs."""
         return free_memory()
 
+    def memory_at_start(self) -> FreeMemory | None:
+        """Return what was free before this participant built its stage; None before it has started."""
+        return self._process.memory_at_start
+
     def listening_at(self) -> dict[str, str]:
         """See `ParticipantProcess.listening_at`."""
         self._check_not_restarted()

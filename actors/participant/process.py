@@ -47,7 +47,7 @@ from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
-from actors.shards.memory_fit import free_memory, stage_capacity
+from actors.shards.memory_fit import FreeMemory, free_memory, stage_capacity
 from actors.shards.ray_group import HeadStart, MakeGroup, RayShardGroup, ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
@@ -136,6 +136,8 @@ class ParticipantProcess:
         self._own_mbps, relay_mbps = spec.limits.divide_uplink(spec.offered_relay_mbps)
         self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         self._runtime: ParticipantRuntime | None = None
+        self.memory_at_start: FreeMemory | None = None
+        """What was free on this machine before its shards were built."""
         self._polled_at = time.monotonic()
         self._stays_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
@@ -303,7 +305,8 @@ class ParticipantProcess:
         if spec.likely_stage is not None and not spec.model.is_pretrained:  # those shards need the weights' place
             make = HeadStart(make_shards, spec.serving(spec.likely_stage))
         crypto = RunCrypto(identity, spec.run_id)
-        capacity = stage_capacity(spec, free_memory())
+        self.memory_at_start = free_memory()
+        capacity = stage_capacity(spec, self.memory_at_start)
         runtime = self._runtime = ParticipantRuntime(
             self._spec,
             endpoint,

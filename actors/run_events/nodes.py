@@ -79,6 +79,35 @@ class RunningSmaller(RunEvent):
     template = "the Ray cluster has no room yet for {lacking} of {wanted} participants. Each needs {needs} on one node"
 
 
+@event("room", Severity.WARNING)
+class FewerStages(RunEvent):
+    """The cluster has too few nodes for the user's layout, and waiting for them would cost more than a smaller one."""
+
+    stages: int
+    wanted: int
+
+    @property
+    def sentence(self) -> str:
+        stages = "1 stage" if self.stages == 1 else f"{self.stages} stages"
+        return f"for lack of nodes, the model is in {stages} instead of {self.wanted}, until further nodes come"
+
+
+@event("room", Severity.INFO)
+class StagesRestored(RunEvent):
+    """A run that had fewer stages returns to the user's layout."""
+
+    stages: int
+    template = "the run returns to its {stages} stages"
+
+
+@event("room", Severity.WARNING)
+class StagesKept(RunEvent):
+    """The cluster has too few nodes for the run's stages, and no smaller layout is possible."""
+
+    why: str
+    template = "the run has to wait for nodes, and cannot go on in fewer stages: {why}"
+
+
 @event("node")
 class GoingOnWithout(RunEvent):
     """The run has lost its quorum, and the driver has signed the removal of the lost voters."""

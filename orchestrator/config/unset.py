@@ -49,6 +49,8 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
             keys.append(CHECKPOINT_INTERVAL)
     if command == "train" and site.starts_all and not is_open and _has_any_layout(config, given):
         keys += OF_THE_LAYOUT
+    elif command == "train" and site.starts_all and not is_open:
+        keys.append(MODEL_SHARE)  # it follows the stages, also if the run has to use fewer
     return [key for key in keys if key not in given]
 
 

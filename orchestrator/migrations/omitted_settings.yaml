@@ -102,6 +102,7 @@ checkpoint: {
   resumed_best: "", pinned: [], admission: host, admitted: [], club: "", resumed_changes: "", resumed_losses: [],
   resumed_skips: [], continued: [], spared: [], earlier_owners: [], copies: "", applied_choice: "", is_restart: false,
   is_own_folder: false, named: [], keeps_data: false, has_former_defaults: true, unset: [], evaluated_every: 0, from_model: null,
+  full_layout: {},
 }
 serve: {
   only: false, while_training: false, max_context: 0, cache_mb: 1024, max_requests: 64, threads: 0, kept_channels: [],

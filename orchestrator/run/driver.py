@@ -379,6 +379,9 @@ class Driver:
             return self._train(start, asked)
         self._supervisor = supervisor = Supervisor(start, self.telemetry, self._started)
         restarts = Restarts(asked, self.telemetry, supervisor.show_phase, claims)
+        if self._living is None and (smaller := supervisor.smaller_first_launch(start)) is not None:
+            start = smaller
+            self.telemetry.restarted(as_dict(start))
         while True:
             try:
                 return self._train(start, restarts.asked)

@@ -40,6 +40,7 @@ from orchestrator.run.elastic import observation as do
 from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
 from orchestrator.run.elastic.recovery import Recovery
+from orchestrator.run.elastic.resizing import Resizing, Size
 from orchestrator.testing.home import DOWN
 from tests.worlds.months.disks import failing_disks
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
@@ -158,6 +159,8 @@ class Outcome:
     """By rollbacks within a launch."""
     members: list[int] = field(default_factory=list)
     """The stage of each participant at the end."""
+    stages: list[int] = field(default_factory=list)
+    """The number of stages of each launch."""
 
 
 @cache
@@ -183,6 +186,9 @@ class NodesWorld:
             is_supervised=True,
         )
         self.growth = Growth(self.spec.layout, self.spec.train.num_microbatches)
+        self.resizing = Resizing(stages, launch_s=0.0)
+        self.fewest_stages = stages
+        """The model fits into so few."""
         self.outcome = Outcome()
         self.now = 0.0
         self.nodes = []
@@ -322,18 +328,21 @@ class NodesWorld:
 
     # The driver
 
-    def _launch(self, replicas):
-        layout = replace(self.spec.layout, replicas=replicas)
+    def _launch(self, replicas, fewer=None):
+        size = fewer or Size(self.spec.layout.stages, replicas)
+        self.resizing.launched(self.now, size)
+        self.outcome.stages.append(size.stages)
+        layout = replace(self.spec.layout, stages=size.stages, replicas=replicas)
         room = self.growth.room(self.now, self._node_states())
         places = [node for slot in range(self.slots) for node, count in room.items() if slot < count]
-        training = _reference(layout.stages, self.spec.train.steps, self.spec.train.num_microbatches)
+        training = _reference(self.spec.layout.stages, self.spec.train.steps, self.spec.train.num_microbatches)
         seed = self.seed + 1_000_000 * len(self.outcome.restarts)
         spec = replace(self.spec, layout=layout)
         self.world = RuntimeWorld(
             seed, [replicas] * layout.stages, spec, compute_s=self.compute_s, trace=Trace(), training=training
         )
         self.world.may_end = True
-        self.growth.launched()
+        self.growth.launched(layout.stages)
         self.recovery = Recovery(spec)
         self.head_values = {}
         for home, node in zip(self.world.homes.values(), places, strict=False):
@@ -384,7 +393,8 @@ class NodesWorld:
     def _supervise(self):
         seen = self._observe()
         actions = [*self.growth.note(self.now, seen), *self.recovery.handle(self.now, seen)]
-        if self.recovery.may_grow:
+        self._review_layout(seen)
+        if self.recovery.may_grow and not self.recovery.why_restarting:
             actions += self.growth.handle(self.now, seen, {start: names for start, (_, names) in self.starting.items()})
         for action in actions:
             self.world.trace.add(self.world.now, "driver", action)
@@ -401,6 +411,34 @@ class NodesWorld:
                 elif is_possible:
                     for name, stage in itertools.zip_longest(names, start.stages, fillvalue=-1):
                         self._place(self.world.arrive(name, mesh=replace(self.spec.mesh, stage=stage)), start.node)
+
+    def _best_size(self, places):
+        stages = self.spec.layout.stages
+        if places >= stages:
+            return Size(stages, min(places // stages, self.growth.replicas))
+        return Size(places, places / stages) if places >= self.fewest_stages else None
+
+    def _review_layout(self, seen):
+        status = seen.status
+        if status is None or self.recovery.why_restarting or self.starting:
+            return
+        step_s = status.latest.seconds if status.latest else 0.0
+        if status.commit > self.spec.checkpoint.first_commit:
+            self.resizing.trained(self.now, step_s)
+        staying = [one for one in seen.participants if not one.silent_s and one.node not in self.growth.avoided]
+        places = len(staying) + sum(self.growth.room(self.now, seen.nodes).values())
+        self.resizing.note_room(self.now, places)
+        best = self._best_size(places)
+        stages = self.resizing.size.stages
+        if self.recovery.lost_stages:
+            saved = status.checkpoint[1] if status.checkpoint else self.spec.checkpoint.first_commit
+            repeated_s = max(0, status.commit - saved) * step_s
+            if best and best.stages < stages and self.resizing.should_shrink(self.now, best, repeated_s):
+                self.recovery.restart(self.now, "No node has come", save=False)
+        elif stages < self.spec.layout.stages:
+            remaining_s = (status.total_steps - status.commit) * step_s
+            if self.resizing.should_grow(self.now, best, remaining_s):
+                self.recovery.restart(self.now, "Nodes have come", save=True)
 
     def _tell(self, name, method, *arguments, **options):
         one = self.started[name]
@@ -487,9 +525,12 @@ class NodesWorld:
             self._supervise()
             return
         self._run_ray()
-        replicas = sum(self.growth.room(self.now, self._node_states()).values()) // self.spec.layout.stages
-        if replicas:
+        places = sum(self.growth.room(self.now, self._node_states()).values())
+        self.resizing.note_room(self.now, places)
+        if replicas := places // self.spec.layout.stages:
             self._launch(min(replicas, self.growth.replicas))
+        elif (fewer := self._best_size(places)) and self.resizing.should_launch(self.now, fewer):
+            self._launch(1, fewer)
 
     def play(self, happenings):
         """Return the outcome. The seconds of `happenings` count from the first step."""

@@ -15,6 +15,7 @@ class DriverNote:
     def __init__(self, run_id: str) -> None:
         self._waiting_key = f"{run_id}/waiting"
         self._since_key = f"{run_id}/waiting-since"
+        self._layout_key = f"{run_id}/layout"
         self._stop_key = f"{run_id}/stop"
 
     def waiting(self) -> str:
@@ -34,6 +35,14 @@ class DriverNote:
         else:
             internal_kv._internal_kv_del(self._since_key, namespace=NAMESPACE)
 
+    def layout(self) -> str:
+        """Return why the run has fewer stages than it should, or why it cannot; empty while it has enough nodes."""
+        return (internal_kv._internal_kv_get(self._layout_key, namespace=NAMESPACE) or b"").decode()
+
+    def set_layout(self, text: str) -> None:
+        """Say what a lack of nodes means for the run's stages."""
+        internal_kv._internal_kv_put(self._layout_key, text, namespace=NAMESPACE)
+
     def request_stop(self) -> None:
         """Keep the driver from starting the run again."""
         internal_kv._internal_kv_put(self._stop_key, "", namespace=NAMESPACE)
@@ -44,5 +53,5 @@ class DriverNote:
 
     def clear(self) -> None:
         """Forget all of it."""
-        for key in (self._waiting_key, self._since_key, self._stop_key):
+        for key in (self._waiting_key, self._since_key, self._layout_key, self._stop_key):
             internal_kv._internal_kv_del(key, namespace=NAMESPACE)

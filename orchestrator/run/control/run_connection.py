@@ -97,6 +97,17 @@ class RunConnection:
         except ray.exceptions.RayError:  # a local cluster ends right after its run
             return ""
 
+    def layout_remark(self) -> str:
+        """Return what a lack of nodes means for the run's stages; empty while it has enough."""
+        import ray
+
+        from orchestrator.run.control.driver_note import DriverNote
+
+        try:
+            return DriverNote(self.run_id).layout() if ray.is_initialized() else ""
+        except ray.exceptions.RayError:  # as above
+            return ""
+
     def stop_driver(self) -> None:
         """Keep the run's driver from starting participants again."""
         import ray

@@ -40,6 +40,8 @@ class Growth:
         self._stages = layout.stages
         self._workers = layout.stages * max(layout.replicas, min(layout.max_replicas, microbatches))
         self._spares = layout.stages * layout.spares
+        self._fewer_stages = 0
+        """The stages of a launch that has fewer than the layout. It has one participant for each."""
         self.lacking = 0
         """The participants for which the cluster has no room."""
         self._avoided_until: dict[str, float] = {}
@@ -73,8 +75,9 @@ class Growth:
         """The nodes that get no participant for now."""
         return frozenset(self._avoided_until)
 
-    def launched(self) -> None:
-        """The run has new participants."""
+    def launched(self, stages: int) -> None:
+        """The run has new participants, in so many stages."""
+        self._fewer_stages = stages if stages < self._stages else 0
         self._going.clear()
         self._admitted.clear()
         self._dismissed_at.clear()
@@ -141,7 +144,7 @@ class Growth:
         yield from self._health.note(now, seen)
         staying = [one for one in seen.participants if one.name not in self._going]
         self._admitted = {one.name for one in staying if one.is_member or one.name in self._admitted}
-        if len({one.stage for one in staying} - {-1}) >= self._stages:
+        if len({one.stage for one in staying} - {-1}) >= (self._fewer_stages or self._stages):
             for node in self._health.sick:
                 self._avoided_until[node] = max(self._avoided_until.get(node, now), now + SICK_S)
         for one in staying:
@@ -162,11 +165,13 @@ class Growth:
         staying = [one for one in seen.participants if one.name not in counted]
         present = [one for one in staying if not is_absent(one)]
         workers = [one for one in present if not one.is_spare]
+        wanted_workers = self._fewer_stages or self._workers
+        wanted_spares = 0 if self._fewer_stages else self._spares
         spares = [one for one in present if one.is_spare]
-        lacking_workers = self._workers - self._count_healthy(workers) - sum(start.workers for start in starting)
-        lacking_spares = self._spares - self._count_healthy(spares) - sum(start.spares for start in starting)
-        yield from self._dismiss_surplus(now, workers, self._workers)
-        yield from self._dismiss_surplus(now, spares, self._spares)
+        lacking_workers = wanted_workers - self._count_healthy(workers) - sum(start.workers for start in starting)
+        lacking_spares = wanted_spares - self._count_healthy(spares) - sum(start.spares for start in starting)
+        yield from self._dismiss_surplus(now, workers, wanted_workers)
+        yield from self._dismiss_surplus(now, spares, wanted_spares)
         yield from self._dismiss_again(now, seen)
 
         self._started_at = {node: at for node, at in self._started_at.items() if now - at < SETTLE_S}

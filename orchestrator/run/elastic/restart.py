@@ -142,5 +142,10 @@ def fitted(config: RunConfig, available: Sequence[Machine], most: int, wanted: i
     for replicas in range(most, 0, -1):
         sized = replace(config, layout=replace(config.layout, replicas=replicas, max_replicas=wanted))
         if all(spread([(spec.stage.index, spec.needs) for spec in initial_specs(sized)], available)):
-            return replace(sized, ray=replace(config.ray, placement_timeout_s=PLACEMENT_TIMEOUT_S))
+            return with_room_seen(sized)
     return None
+
+
+def with_room_seen(config: RunConfig) -> RunConfig:
+    """Return the config of a launch whose room was just seen, and that therefore does not wait long for it."""
+    return replace(config, ray=replace(config.ray, placement_timeout_s=PLACEMENT_TIMEOUT_S))

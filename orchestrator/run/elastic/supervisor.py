@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -15,7 +16,7 @@ from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
 from actors.interface.shard_needs import ShardNeeds
-from actors.interface.status import MeshStatus
+from actors.interface.status import MeshStatus, RunPhase
 from actors.interface.tracebacks import worker_raised
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
@@ -25,12 +26,15 @@ from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.cluster.machines import NODE_ID, Machine, describe, machines, reserve
-from orchestrator.run.cluster.memory_check import RecomputingNeededError
+from orchestrator.run.cluster.machines import NODE_ID, Machine, NoRoomError, describe, machines, reserve, room_for
+from orchestrator.run.cluster.memory_check import RecomputingNeededError, TooLittleMemoryError
 from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.elastic.growth import Growth, is_absent
+from orchestrator.run.elastic.holds import Holds, vacated
+from orchestrator.run.elastic.layouts import Layouts
 from orchestrator.run.elastic.newcomers import Newcomers
+from orchestrator.run.elastic.node_memory import NodeMemory
 from orchestrator.run.elastic.observation import (
     Action,
     Dismiss,
@@ -46,7 +50,8 @@ from orchestrator.run.elastic.observation import (
     StopForRestart,
 )
 from orchestrator.run.elastic.recovery import ENDED, Recovery
-from orchestrator.run.elastic.restart import fitted
+from orchestrator.run.elastic.restart import fitted, with_room_seen
+from orchestrator.run.elastic.smaller_layouts import full_layout, why_stages_are_fixed
 from orchestrator.run.ending.errors import (
     LaunchFailedError,
     RestartNeededError,
@@ -64,6 +69,12 @@ from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 0.5
 """The time between two looks at Ray's nodes."""
+SETTLING_INTERVAL_S = 0.1
+"""The same while the room of participants that have ended passes to the driver, or from the driver to new ones."""
+RELEASE_S = 2.0
+"""The time that Ray has to show room that was given back."""
+ANSWERING_S = 2.0
+"""A participant that owes an answer for longer may be on a node that has died."""
 
 # A silent node is reported to this many participants, until gossip would have given up on it by itself.
 WITNESSES = 3
@@ -93,15 +104,25 @@ class Supervisor:
     """
 
     def __init__(self, config: RunConfig, telemetry: Telemetry, started: list[LaunchedParticipant]) -> None:
-        layout = config.layout
+        layout = full_layout(config).layout
         self._telemetry = telemetry
         self._started = started
         self._stages = layout.stages
         self._needs = participant_spec(config, "", None, 0).needs
         self._growth = Growth(layout, config.train.num_microbatches)
         self._demand = Demand(self._needs)
+        self._holds = Holds()
+        self._memory = NodeMemory()
+        self._layouts = Layouts(config, self._needs, self._memory, telemetry.report)
+        self._remark = ""
+        self._silent: set[str] = set()
+        """The participants that did not answer at the last poll."""
+        self._stopping_since: float | None = None
+        self._launched: RunConfig | None = None
+        """The config of this driver's newest launch, with what it had to change to fit the memory."""
         self._raylets = _Raylets()
         self._machines: list[Machine] = []
+        """With the room that is held for the run."""
         self._head = _PatientHead()
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
@@ -116,28 +137,50 @@ class Supervisor:
     def launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
         """Do what the launcher's `launch` does. Whatever keeps a restart from starting raises LaunchFailedError."""
         tell = self._telemetry.report
+        self._release_holds()
+        self._launched = config
+        self._layouts.launching(time.monotonic(), config)
+        self._update_remark()
+
+        def show_phase(text: str) -> None:
+            if not self._started:  # the wait for room is no cost of a launch
+                self._layouts.launching(time.monotonic(), config)
+            self.show_phase(text)
+
         try:
             return launch(
-                config, report, self.show_phase, self._started, tell, is_supervised=True, avoid=self._growth.avoided
+                config, report, show_phase, self._started, tell, is_supervised=True, avoid=self._growth.avoided
             )
         except RecomputingNeededError:
             raise  # the driver launches again
         except (ConfigError, CannotStartError, DiedAtStartError, ray.exceptions.RayError) as error:
-            if not config.checkpoint.is_restart:
+            if not (config.checkpoint.is_restart or self._layouts.is_smaller):
                 raise
+            if isinstance(error, TooLittleMemoryError):
+                self._layouts.give_up_untried()
             if isinstance(error, ray.exceptions.RayTaskError) and (traced := worker_raised("a participant", error)):
                 tell(traced)
             raise LaunchFailedError(
                 reason(error) if isinstance(error, ray.exceptions.RayError) else str(error)
             ) from None
 
+    def _release_holds(self) -> None:
+        """Give the room to the launch, which spreads its participants over what Ray shows as free."""
+        places = room_for(self._usable(self._machines), self._needs)
+        self._holds.release()
+        deadline = time.monotonic() + RELEASE_S
+        while places and room_for(self._usable(machines()), self._needs) < places and time.monotonic() < deadline:
+            time.sleep(SETTLING_INTERVAL_S)
+        self._machines = []
+
     def begin(self, config: RunConfig, report: ReportOpener, *, has_attached: bool) -> None:
         """The participants of a launch are in the driver's list."""
         self._config = config
         self._note.set_waiting("")
-        self._newcomers = Newcomers(config, report, self._started)
+        self._newcomers = Newcomers(self._launched or config, report, self._started)
         self._recovery = Recovery(self._started[0].spec, has_attached=has_attached)
-        self._growth.launched()
+        self._growth.launched(config.layout.stages)
+        self._update_remark()
         self._looked_at = 0.0
         self._status: MeshStatus | None = None
         if has_attached:  # whoever has not answered counts as dead, so it must be
@@ -155,8 +198,9 @@ class Supervisor:
         now = time.monotonic()
         if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
             return False  # after attaching, nothing is known of them yet
-        if now - self._looked_at >= NODES_INTERVAL_S:
-            self._machines = self._head.machines(may_be_old=bool(self._looked_at))
+        is_new_look = now - self._looked_at >= NODES_INTERVAL_S
+        if is_new_look:
+            self._take_machines(self._head.machines(may_be_old=bool(self._looked_at)))
             self._looked_at = now
         self._status = status or self._status
         events = [event for one in polled for event in one.events]
@@ -168,14 +212,82 @@ class Supervisor:
                 self._growth.failed_on(now, node)
         for action in [*self._growth.note(now, seen), *self._recovery.handle(now, seen)]:
             self._carry_out(action, polled)
-        if self._recovery.may_grow:
+        self._review_layout(now, seen)
+        if self._recovery.may_grow and not self._recovery.why_restarting:
             living = [one for one in seen.participants if one.node in seen.nodes and one.phase not in ENDED]
             self._newcomers.note_stages({one.name: one.stage for one in living if not is_absent(one)})
             for action in self._growth.handle(now, seen, self._newcomers.under_way):
                 self._carry_out(action, polled)
-            self._demand.set(self._growth.lacking, seen.nodes)
+            self._demand.set(self._lacking_room(seen), seen.nodes)
             self._tell_of_room(now)
+        if is_new_look:
+            self._hold_idle_nodes(seen)
+        if self._recovery.why_restarting:
+            self._stopping_since = self._stopping_since or now
         return bool(self._recovery.why_restarting)
+
+    def _take_machines(self, found: Sequence[Machine]) -> None:
+        self._holds.refresh({machine.node_id for machine in self._usable(found)})
+        self._machines = self._holds.available(found)
+
+    def _usable(self, found: Sequence[Machine]) -> list[Machine]:
+        avoided = self._growth.avoided
+        return [machine for machine in found if machine.node_id not in avoided and not machine.is_draining]
+
+    def _vacated(self, seen: Observation) -> list[Machine]:
+        """Return the usable machines with the room that a new launch would have."""
+        present = {one.name for one in seen.participants if not is_absent(one)}
+        by_node = {machine.node_id: machine for machine in self._usable(self._machines)}
+        for spec in [participant.spec for participant in self._started]:
+            if spec.name in present and spec.node in by_node:
+                by_node[spec.node] = vacated(by_node[spec.node], spec.needs)
+        return list(by_node.values())
+
+    def _review_layout(self, now: float, seen: Observation) -> None:
+        """Stop the run if it should go on in fewer stages, or in more."""
+        assert self._newcomers is not None
+        layouts = self._layouts
+        layouts.note_step(now, self._telemetry.newest)
+        self._silent = {one.name for one in seen.participants if one.is_dead or one.silent_s > ANSWERING_S}
+        members = {one.name for one in seen.participants if one.is_member}
+        self._memory.note([one for one in self._started if one.spec.name in members], seen.nodes)
+        if self._recovery.why_restarting or self._newcomers.under_way:
+            return
+        nodes = self._vacated(seen)
+        layouts.note_room(now, nodes)
+        status = seen.status
+        if status is None:
+            return
+        if self._recovery.lost_stages:
+            saved = status.checkpoint[1] if status.checkpoint else self._config.checkpoint.first_commit
+            if why := layouts.why_shrink(now, nodes, max(0, status.commit - saved)):
+                self._recovery.restart(now, why, save=False)
+        elif layouts.is_smaller and status.phase == RunPhase.TRAINING:
+            # Without an answer from each stage, the last checkpoint might not be completed.
+            can_save = all(one.name not in self._silent or one.is_dead for one in seen.participants)
+            if can_save and (why := layouts.why_grow(now, nodes, status, self._growth.replicas)):
+                self._recovery.restart(now, why, save=True)
+        self._update_remark()
+
+    def _update_remark(self) -> None:
+        if self._layouts.remark != self._remark:
+            self._remark = self._layouts.remark
+            self._note.set_layout(self._remark)
+
+    def _lacking_room(self, seen: Observation) -> int:
+        """Return the participants to ask the autoscaler for. A run in fewer stages asks for its whole layout."""
+        if not self._layouts.is_smaller:
+            return self._growth.lacking
+        return max(self._growth.lacking, self._growth.wanted - room_for(self._vacated(seen), self._needs))
+
+    def _hold_idle_nodes(self, seen: Observation) -> None:
+        """Keep the nodes that the run will need, but has no use for yet."""
+        assert self._newcomers is not None
+        living = [one for one in seen.participants if not one.is_dead and one.node in seen.nodes]
+        busy = {one.node for one in living} | {start.node for start in self._newcomers.under_way}
+        present = sum(not is_absent(one) for one in living)
+        idle = [machine for machine in self._usable(self._machines) if machine.node_id not in busy]
+        self._holds.fill(idle, self._needs, self._growth.wanted - present)
 
     def _nodes(self) -> dict[str, NodeState]:
         return {one.node_id: NodeState(_name(one), one.room_for(self._needs)) for one in self._machines}
@@ -221,6 +333,7 @@ class Supervisor:
             case Start(node):
                 # A name must be new to the mesh, and an earlier driver may have given out the same ones.
                 taken = {*by_name, *(one.name for one in (self._status.participants if self._status else ()))}
+                self._holds.release(node)
                 self._newcomers.start(action, self._nodes()[node].name, taken, answering)
             case Dismiss(name):
                 by_name[name].actor.leave.remote("another participant has taken its place")
@@ -237,9 +350,12 @@ class Supervisor:
                 for name in names:
                     by_name[name].actor.stop.remote(RESTART, save=save)
             case Restart(why, is_error):
-                raise RestartNeededError(why, is_error=is_error)
+                is_of_layout = is_error and self._layouts.give_up_untried()
+                raise RestartNeededError(why, is_error=is_error and not is_of_layout)
             case Fail(why):
-                raise RunFailedError(why)
+                if not self._layouts.give_up_untried():  # the memory of larger stages is only an estimate
+                    raise RunFailedError(why)
+                self._recovery.restart(time.monotonic(), why, save=False)
 
     def launch_ended(self, config: RunConfig, *, has_begun: bool) -> None:
         """A restart follows. After a launch that has failed, it has fewer replicas, and in the end other nodes."""
@@ -250,27 +366,64 @@ class Supervisor:
         if not has_begun and config.layout.replicas == 1:
             for node in {participant.spec.node for participant in self._started}:
                 self._growth.failed_on(time.monotonic(), node)
+        # Ray grants these as soon as the participants have ended, so neither the autoscaler nor a job gets their room.
+        for spec in [participant.spec for participant in self._started]:
+            if spec.name not in self._silent and spec.node not in self._growth.avoided:
+                self._holds.add(spec.node, spec.needs)
 
-    def wait_for_room(self, config: RunConfig) -> RunConfig:
-        """Return the config with the replicas that fit. Raises StopRequestedError.
+    def smaller_first_launch(self, config: RunConfig) -> RunConfig | None:
+        """Return the config with fewer stages for a cluster that stays too small; None to launch as the user has asked.
 
-        It waits until each stage can have one, for as long as that takes. The run's state is safe meanwhile.
+        Only a run that grows or resumes begins so. For any other, a lack of room is more likely a mistake in its
+        settings. Raises StopRequestedError and NoRoomError.
         """
+        may_be_short = config.grows or config.checkpoint.resumed is not None
+        if not may_be_short or self._stages == 1 or why_stages_are_fixed(config):
+            return None
+        if room_for(self._usable(machines()), self._needs) >= self._stages:
+            return None
+        self._most_replicas = 1
+        start = self.wait_for_room(config, timeout_s=config.ray.placement_timeout_s)
+        return start if start.checkpoint.full_layout else None
+
+    def wait_for_room(self, config: RunConfig, timeout_s: float = math.inf) -> RunConfig:
+        """Return the config with the stages and replicas that fit. Raises StopRequestedError and NoRoomError.
+
+        It waits until each stage can have a replica, or until fewer stages are the better choice. Meanwhile the run's
+        state is safe, and it keeps the nodes that it has.
+        """
+        began = time.monotonic()
+        if self._stopping_since is not None:
+            self._layouts.rule.stopped(began - self._stopping_since)
+            self._stopping_since = None
+        full = self._layouts.full(config)
         while True:
-            time.sleep(NODES_INTERVAL_S)  # at first, Ray takes back the room of the participants that have ended
-            self._machines = machines()
+            self._take_machines(machines())
+            if not self._holds.is_settled:
+                time.sleep(SETTLING_INTERVAL_S)
+                continue
+            now = time.monotonic()
             nodes = self._nodes()
-            room = self._growth.room(time.monotonic(), nodes)
-            usable = [machine for machine in self._machines if machine.node_id not in self._growth.avoided]
-            if (start := fitted(config, usable, self._most_replicas, self._growth.replicas)) is not None:
+            self._growth.room(now, nodes)  # ends the back-offs that are over
+            usable = self._usable(self._machines)
+            places = self._layouts.note_room(now, usable)
+            self._memory.note([], nodes)
+            if (start := fitted(full, usable, self._most_replicas, self._growth.replicas)) is not None:
                 self._demand.clear()
                 return start
-            self._demand.set(max(1, self._growth.wanted - sum(room.values())), nodes)
-            lacking = max(1, self._stages - sum(room.values()))
-            self.show_phase(
-                f"waiting for room for {lacking} of {self._stages} participants, one for each stage. "
+            self._demand.set(max(1, self._growth.wanted - places), nodes)
+            if (start := self._layouts.smaller_launch(now, usable, full)) is not None:
+                return with_room_seen(start)
+            self._holds.fill(usable, self._needs, self._growth.wanted)
+            self._update_remark()
+            lack = (
+                f"for {max(1, self._stages - places)} of {self._stages} participants, one for each stage. "
                 f"Each needs {self._needs} on one machine. Free: {describe(self._machines)}"
             )
+            if now - began > timeout_s:
+                raise NoRoomError(f"After {timeout_s:g} s, the Ray cluster still has no room {lack}.")
+            self.show_phase(f"waiting for room {lack}")
+            time.sleep(NODES_INTERVAL_S)
 
     def show_phase(self, text: str) -> None:
         """Say what the driver does while no participant can, also to `tessera status`. Raises StopRequestedError."""
@@ -291,6 +444,7 @@ class Supervisor:
             self._newcomers.close()
         with contextlib.suppress(ray.exceptions.RayError):
             self._demand.clear()
+            self._holds.release()
             self._note.clear()
 
 

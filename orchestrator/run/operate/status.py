@@ -157,6 +157,8 @@ def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) ->
     for highlight in _HIGHLIGHTS.all():
         if sentence := highlight(connection, status):
             tables = Group(tables, Text(sentence, "bold"))
+    if remark := connection.layout_remark():
+        tables = Group(tables, Text(remark, "yellow"))
     if not status.without_driver_s or status.phase in ("finished", "failed", "stopped"):
         return tables
     warning = missing_without_driver(from_yaml(connection.config_text()), status.without_driver_s)

@@ -143,6 +143,8 @@ def _followed(folder: str, written: Given) -> Given:
 
 def _continued(stored: Given, written: Given, url: str) -> Given:
     """Return the stored settings that a resume from this store takes over. Raises ConfigError if it lacks a file."""
+    # The run may have had fewer stages for lack of nodes.
+    stored = stored | {f"layout.{name}": value for name, value in stored["checkpoint.full_layout"].items()}
     kept = {key: value for key, value in as_written(stored).items() if key.startswith(INHERITED)}
     unusable = [*OF_A_MACHINE, *left_to_model(stored)]
     if stored.get("mesh.invitation_dir") or "mesh.invitation_dir" in written:  # each site has its own devices

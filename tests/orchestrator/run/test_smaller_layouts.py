@@ -1,0 +1,90 @@
+"""Which layouts with fewer stages a run may take, and that it finds its way back from them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from actors.interface.shard_needs import ShardNeeds
+from actors.shards.memory_fit import FreeMemory
+from orchestrator.config.inherited import plain_settings
+from orchestrator.config.loading import as_yaml, from_yaml
+from orchestrator.run.cluster.machines import Machine
+from orchestrator.run.elastic.holds import vacated
+from orchestrator.run.elastic.smaller_layouts import fastest_smaller, full_layout, why_stages_are_fixed, with_stages
+from orchestrator.run.preparation.continued_config import _continued, load_for
+
+GIB = 1 << 30
+ON_GPUS = ["model.vocab_size=256", "ray.gpus_per_shard=1", "ray.cpus_per_shard=1", "layout.replicas=1"]
+
+
+def config_of(*settings):
+    return load_for("train", None, [*ON_GPUS, "layout.stages=4", *settings])
+
+
+def choice(config, nodes, gpu_gib=80):
+    machines = [Machine("node", 8, 1, 8, 1, str(number)) for number in range(nodes)]
+    memory = {machine.node_id: FreeMemory(1000 * GIB, (gpu_gib * GIB,)) for machine in machines}
+    return fastest_smaller(config, range(1, nodes + 1), machines, memory)
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ([], ""),
+        (["layout.layers_per_stage=[1,3,2,2]"], ""),
+        (["codec.dtype=bf16", "local.dtype=auto"], ""),
+        (["codec.dtype=bf16"], "rounded to bf16"),
+        (["codec.name=quantized"], "codec.name=quantized"),
+        (["codec.overrides=[{who: boundary-1, name: quantized}]"], "codec.overrides"),
+        (["averaging.interval=4"], "local steps"),
+        (["local.overrides=[{who: stage-1, tensor_parallel: 2}]"], "local.overrides"),
+        (["train.on_stage_lost=stop"], "train.on_stage_lost"),
+    ],
+)
+def test_stages_stay_if_the_model_or_a_setting_depends_on_them(settings, named):
+    why = why_stages_are_fixed(config_of(*settings))
+    assert named in why
+    assert bool(why) == bool(named)
+
+
+def test_the_fastest_layout_is_chosen_and_a_node_that_would_add_nothing_stays_spare():
+    assert choice(config_of(), nodes=3).stages == 3
+    assert choice(config_of("layout.stages=8"), nodes=7).stages == 5, "some stage has two of the eight layers anyway"
+    assert choice(config_of(), nodes=2).speed == pytest.approx(0.5, abs=0.02)
+
+
+def test_a_large_model_needs_enough_memory_in_its_larger_stages():
+    config = config_of("model.preset=8b", "layout.stages=8")
+    assert choice(config, nodes=4).stages == 4
+    assert choice(config, nodes=2, gpu_gib=40).startswith("with 2 stages, a GPU would need")
+
+
+def test_only_a_share_that_the_user_has_set_forbids_larger_stages():
+    assert choice(config_of(), nodes=1).stages == 1
+    limited = config_of("layout.max_model_share=0.4")
+    assert choice(limited, nodes=3).stages == 3
+    assert choice(limited, nodes=2) == "layout.max_model_share=0.4 forbids 2 stages"
+    assert choice(limited, nodes=1) == "layout.max_model_share=0.4 forbids a single stage"
+
+
+def test_a_driver_that_attaches_and_a_resume_find_the_users_layout():
+    full = config_of("layout.layers_per_stage=[1,3,2,2]", "layout.replicas=2", "layout.max_replicas=3")
+    full = replace(full, layout=replace(full.layout, auto_share=False))
+    smaller = from_yaml(as_yaml(with_stages(full, 2)))
+    assert (smaller.layout.stages, smaller.layout.replicas) == (2, 1)
+    assert full_layout(smaller).layout == full.layout
+
+    inherited = _continued(plain_settings(smaller), {}, "")
+    names = ("stages", "layers_per_stage", "replicas", "max_replicas")
+    assert [inherited[f"layout.{name}"] for name in names] == [4, [1, 3, 2, 2], 2, 3]
+
+
+@pytest.mark.parametrize("gpus", [1.0, 0.4])
+def test_room_that_is_given_back_never_counts_twice(gpus):
+    needs = ShardNeeds(1, 1.0, gpus)
+    empty = Machine("node", 8, 2, 8, 2, "id")
+    room = empty.room_for(needs)
+    assert vacated(empty.beside(needs, room), needs).room_for(needs) == 1
+    assert vacated(empty, needs).room_for(needs) == room
