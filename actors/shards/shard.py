@@ -198,6 +198,9 @@ class ShardEngine(Protocol):
     def load_named_state(self, tensors: Iterable[tuple[Any, Any]] | None) -> None:
         """Take over a state by name."""
 
+    def load_initial_state(self) -> None:
+        """Return to the state with which the engine was built."""
+
 
 class CalibratingEngine(Protocol):
     """What a shard also needs of its engine in a run that calibrates its codec."""
@@ -511,6 +514,10 @@ class Shard:
                     return self._load_fetched(operation)
                 case effects.LoadSnapshot():
                     return self._load_snapshot(operation)
+                case effects.LoadInitialState():
+                    self._detach()
+                    engine.load_initial_state()
+                    return events.StateRestored(0, self.hash_of_new_state())
                 case effects.FetchCheckpoint():
                     return self._load_checkpoint(operation)
                 case effects.SavePart():

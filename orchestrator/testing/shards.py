@@ -38,7 +38,13 @@ EXPORT_S = 0.02
 UPDATE_S = 0.05
 WRITE_S = 0.05
 
-UPDATES = (effects.ApplyUpdate, effects.LoadState, effects.LoadSnapshot, effects.FetchCheckpoint)
+UPDATES = (
+    effects.ApplyUpdate,
+    effects.LoadState,
+    effects.LoadSnapshot,
+    effects.LoadInitialState,
+    effects.FetchCheckpoint,
+)
 """Operations after which the engine may hold other parameters."""
 
 

@@ -49,7 +49,7 @@ from sharding.engine.divided_update import DividedUpdate
 from sharding.engine.evaluation_weights import EvaluationWeights
 from sharding.engine.exported_part import ExportedPart
 from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
-from sharding.engine.named_state import EMA, Holding, NamedState, OwnedTensor, SliceAddress, StateSlice
+from sharding.engine.named_state import EMA, Holding, NamedState, OwnedTensor, SliceAddress, StateSlice, initial_state
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.passes import Microbatch, StageInput, StagePasses, StepWork
@@ -835,6 +835,12 @@ class StageEngine:
             self._named.load(trained)
         else:
             self._common.load(trained, moments=moments)
+
+    def load_initial_state(self) -> None:
+        """Return to the state with which the engine was built. A collective call. Raises PretrainedError."""
+        spec = self.spec
+        tensors = initial_state(self.state_inventory(), InitialValues(spec.model, spec.seed))
+        self.load_named_state(tensors if spec.rank == 0 else None)
 
     def state_holdings(self) -> Iterator[tuple[StateSlice, Holding]]:
         """Yield each tensor of `named_state` with the way in which the ranks hold it, in a run without local steps."""

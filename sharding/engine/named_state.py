@@ -95,6 +95,19 @@ def whole_slice(kind: str, parameter: str, shape: tuple[int, ...]) -> StateSlice
     return StateSlice(tensor_name(kind, parameter), "float32", shape, (0,) * len(shape), shape)
 
 
+def initial_state(
+    inventory: Iterable[StateSlice], value: Callable[[str, tuple[int, ...]], Tensor]
+) -> Iterator[tuple[StateSlice, Tensor]]:
+    """Yield the state before the first step. `value` returns a parameter from its name and shape; the rest is zero."""
+    prefixes = [tensor_name(kind, "") for kind in WEIGHTS]
+    for tensor in inventory:
+        prefix = next(filter(tensor.name.startswith, prefixes), None)
+        if prefix is None:
+            yield tensor, torch.zeros(tensor.shape)
+        else:
+            yield tensor, value(tensor.name.removeprefix(prefix), tensor.shape)
+
+
 def _unlearned(kind: str) -> float:
     return UNKNOWN if kind == SECOND_MOMENT else 0.0
 

@@ -111,8 +111,7 @@ def test_a_run_whose_newcomer_cannot_get_the_stage_is_restarted_in_the_end(tmp_p
 def test_a_loss_before_the_first_checkpoint_returns_to_the_initial_weights(tmp_path, snapshots):
     world = trained(tmp_path, 3, to=2, nodes=4, local_snapshot_interval=snapshots)
     strike(world, "kill-pod", "s1r0")
-    survivors = ("s0r0", "s2r0") if snapshots else ()  # without a snapshot of the start, only new shards have it
-    assert finish_in_place(world, *survivors) == ((2, 0),)
+    assert finish_in_place(world, "s0r0", "s2r0") == ((2, 0),)
 
 
 def test_a_newcomer_that_dies_while_it_loads_costs_no_further_rollback(tmp_path):

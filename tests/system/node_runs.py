@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.system.conftest import HANGS_S, ROOT, SMALL, committed_steps, wait_for
@@ -37,17 +38,28 @@ def words_of_clubs(lines):
     return [found.string[max(0, found.start() - 60) :][:120] for found in map(OF_CLUBS.search, lines) if found]
 
 
-class NodeRun:
-    """With `project`, it is a Ray job from that folder."""
+def actors_on(*nodes):
+    """Return the process id of each MeshActor and ShardActor on these nodes -> its class."""
+    found = {}
+    for process in (process for node in nodes for process in node.processes()):
+        with contextlib.suppress(psutil.Error):  # it has ended
+            if title := re.match(r"ray::((Mesh|Shard)Actor)", " ".join(process.cmdline())):
+                found[process.pid] = title[1]
+    return found
 
-    def __init__(self, cluster, output, *settings, project=None):
+
+class NodeRun:
+    """With `project`, it is a Ray job from that folder. The reference gets the settings in `training`, too."""
+
+    def __init__(self, cluster, output, *settings, project=None, training=TRAINING):
+        self._training = training
         self.output = output
         self._environment = environment = cluster.environment
         self._address = cluster.address
         self._is_job = project is not None
         self._log = output.parent / "train.log"
         where = [f"telemetry.output={output}", f"run_id={RUN}"]
-        command = [sys.executable, "-m", "orchestrator", "train", *TRAINING, *PACE, *where, *settings]
+        command = [sys.executable, "-m", "orchestrator", "train", *training, *PACE, *where, *settings]
         if project is None:
             command.append(f"ray.address={cluster.address}")
         else:
@@ -102,7 +114,8 @@ class NodeRun:
         report = json.loads((self.output / RUN / "report.json").read_text())
         steps = report["steps"]
         assert [step["step"] for step in steps] == list(range(len(steps)))
-        self.tessera("reference", *TRAINING, f"train.steps={len(steps)}", f"telemetry.output={self.output}", "run_id=x")
+        where = [f"telemetry.output={self.output}", "run_id=x"]
+        self.tessera("reference", *self._training, f"train.steps={len(steps)}", *where)
         reference = json.loads((self.output / "x-reference" / "report.json").read_text())
         assert [step["loss"] for step in steps] == pytest.approx([one["loss"] for one in reference["steps"]], rel=1e-5)
         self.tessera("verify", self.output / RUN)
@@ -111,8 +124,8 @@ class NodeRun:
 
 
 @contextlib.contextmanager
-def node_run(cluster, output, *settings, project=None):
-    run = NodeRun(cluster, output, *settings, project=project)
+def node_run(cluster, output, *settings, **options):
+    run = NodeRun(cluster, output, *settings, **options)
     try:
         yield run
     finally:

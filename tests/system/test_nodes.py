@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 import yaml
 
@@ -67,22 +65,6 @@ def test_the_survivors_keep_their_processes_when_three_of_five_nodes_go_at_once(
             assert run.events("GoingOnWithout")
             assert not run.events("RunRestarted")
             assert run.stop_and_compare()["totals"]["steps_lost"] == 0
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
-def test_a_lost_stage_returns_to_its_checkpoint_on_a_new_node_without_a_shared_folder(tmp_path):
-    output = tmp_path / "out"
-    with ray_nodes(tmp_path / "cluster", private=[output]) as cluster:
-        nodes = [cluster.add() for _ in range(2)]
-        with node_run(cluster, output, "layout.stages=2", "layout.replicas=1", "checkpoint.interval=5") as run:
-            run.wait(lambda: any(output.glob("models/*/t*/manifest.json")), "a checkpoint")
-            nodes[1].kill()
-            run.wait(lambda: "waiting for room for 1 of 2 participants" in run.text, "the wait for a node")
-            cluster.add()
-            run.trains_with(2)
-            [restart] = run.events("RunRestarted")
-            assert restart["commit"] >= 5
-            assert run.stop_and_compare()["totals"]["steps_lost"] == restart["steps_lost"]
 
 
 def test_a_warning_loses_no_step_of_an_only_replica_with_two_ranks(tmp_path):

@@ -81,8 +81,7 @@ class StageState(Part):
             note_hash(context, event.parameter_hash)
         has_missed_rollback = self._has_missed_rollback
         self._has_missed_rollback = False
-        lacks_start = context.step == 0 and not event.initial and 0 not in context.rollback_candidates
-        if has_missed_rollback and lacks_start and context.setup.is_supervised:
+        if context.setup.is_supervised and has_missed_rollback and context.step == 0 and not self._can_load_start():
             self._replace_shards("shards without the pretrained weights")
             return
         if context.ready:
@@ -180,10 +179,16 @@ class StageState(Part):
         if valid and held.applying is None and not held.loading and not held.restoring:
             context.out.append(effects.Discard())
             return
-        if context.setup.is_supervised and (context.step > 0 or 0 in context.rollback_candidates):
+        if context.setup.is_supervised and (context.step > 0 or self._can_load_start()):
             self._go_back_in_place(keeps_commit=valid and not held.loading)
         else:
             self._replace_shards(f"commit {newest}" if newest >= 0 else "a state that is not whole")
+
+    def _can_load_start(self) -> bool:
+        """Shards that were built for a later commit of a full fine-tuning do not know the pretrained weights."""
+        context = self._context
+        has_other_source = context.setup.resumed_timeline >= 0 or 0 in context.rollback_candidates
+        return context.held.initial or has_other_source
 
     def _go_back_in_place(self, *, keeps_commit: bool) -> None:
         """Keep the shards, with their links and compiled kernels. What they have begun to apply or load ends first."""
@@ -192,7 +197,6 @@ class StageState(Part):
         if not keeps_commit:
             held.is_abandoned = held.applying is not None or held.loading
             held.commit = -1
-            held.initial = False
 
     def _replace_shards(self, given_up: str) -> None:
         context = self._context

@@ -7,7 +7,14 @@ from actors.steps.averaging.formats import ExactFormat
 from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.recovery.deadlines import await_load
 from actors.steps.shared.arrays import KeptGradient
-from actors.steps.shared.effects import AppliedRound, DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
+from actors.steps.shared.effects import (
+    AppliedRound,
+    DeleteSnapshot,
+    FetchCheckpoint,
+    LoadInitialState,
+    LoadSnapshot,
+    SaveSnapshot,
+)
 from actors.steps.shared.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
 from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
@@ -40,6 +47,8 @@ class LocalSnapshots(Part):
         """The commit of the snapshot that is being restored, if it is older than the step under way."""
         self._restored: int | None = None
         """The commit whose restore was begun last."""
+        self._loads_initial = False
+        """Whether that restore needs no snapshot, but the initial weights."""
         self._dropped: set[tuple[int, int]] = set()
 
     def decided(self, change: DecisionChange) -> None:
@@ -70,7 +79,7 @@ class LocalSnapshots(Part):
         context.saved.snapshots = event.snapshots
         context.saved.costs.snapshots.end(context.now)
         self.tidy()
-        is_there = self._can_restore() or self._earlier in context.rollback_candidates
+        is_there = self._can_restore() or self._earlier in context.rollback_candidates or self._loads_initial
         if context.timeouts.is_running(("load",)) and context.held.restoring and not is_there:
             context.held.restoring = False
             context.timeouts.cancel(("load",))
@@ -147,12 +156,17 @@ class LocalSnapshots(Part):
         if context.held.restoring:
             return True
         self._earlier = None
+        self._loads_initial = False
         if self._can_restore():
             self._load(context.step)
         elif (source := self._source()) is not None and self._may_fetch(source):
             context.out.append(FetchCheckpoint(*source, context.step == context.setup.first_commit))
             text = f"{context.me.name} did not get commit {context.step} from the checkpoint store"
             context.timeouts.after(context.now, ("fetch",), self._fetch_s(), text)
+        elif self._has_returned_to_start and context.held.initial and source is None:
+            self._loads_initial = True
+            context.out.append(LoadInitialState())
+            await_load(context)
         elif (earlier := context.snapshot_to_replay) is not None:
             self._earlier = earlier
             self._load(earlier)
@@ -181,7 +195,14 @@ class LocalSnapshots(Part):
 
     def _can_restore(self) -> bool:
         context = self._context
-        return (context.step > 0 or not context.held.initial) and context.step in context.rollback_candidates
+        needs_state = context.step > 0 or not context.held.initial or self._has_returned_to_start
+        return needs_state and context.step in context.rollback_candidates
+
+    @property
+    def _has_returned_to_start(self) -> bool:
+        """Whether shards may have given up a later commit for commit 0, without being replaced."""
+        context = self._context
+        return context.step == 0 and context.setup.is_supervised and bool(context.decision.rollbacks)
 
     def _source(self) -> tuple[int, int] | None:
         """The checkpoint that the step under way began from, if any. Without a store, replicas provide it."""

@@ -238,6 +238,11 @@ class LoadSnapshot:
 
 
 @dataclass(frozen=True)
+class LoadInitialState:
+    """Give shards that were built with the values of commit 0 those values again; answered by `StateRestored`."""
+
+
+@dataclass(frozen=True)
 class DeleteSnapshot:
     """Delete a snapshot from the local disk; answered by `SnapshotsListed`."""
 
@@ -532,6 +537,7 @@ ShardOperation = (
     | LoadState
     | SaveSnapshot
     | LoadSnapshot
+    | LoadInitialState
     | SavePart
     | FinalizeStage
     | FetchCheckpoint

@@ -129,7 +129,7 @@ class HeldParameters:
     reads_tokens: bool = False
     """See `ShardsReady`."""
     initial: bool = True
-    """Whether the shards were built with the values of commit 0, and no rollback has made them give up a later one."""
+    """Whether the shards were built with the values of commit 0."""
     lacks_weights: bool = False
     """Whether they cannot be built until frozen weights are fetched."""
     hashing: bool = False

@@ -330,6 +330,16 @@ class NumpyEngine:
             leads = self.pairs.leads
             yield TensorSlice(LEADS, "float32", leads.shape, (0,), leads.shape), leads
 
+    def load_initial_state(self) -> None:
+        """Return to the state with which the engine was built."""
+        self.discard()
+        self._values = initial_values(self.spec.model, self.stage, self.spec.train.seed)
+        self._start = dict(self._values)
+        self._momenta = {name: np.zeros_like(value) for name, value in self._values.items()}
+        self.outer_momenta = dict(self._momenta)
+        self.pairs.leads[:] = 0
+        self.commit = 0
+
     def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Any]] | None) -> None:
         """Replace the state by one from any layout. Raises ValueError when tensors are missing."""
         self.discard()
