@@ -37,7 +37,7 @@ from sharding.plan.holders import is_large_stage
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
-from sharding.plan.steering import History, Steering
+from sharding.plan.steering import MODEL_SHARE, History, Steering
 from sharding.sections import Alias, Sections, accepts_aliases
 
 NAMESPACE = "tessera"
@@ -200,6 +200,17 @@ class ParticipantSpec(ParticipantSections):
         """Where its snapshots are, once it has a folder."""
         return Path(self.folder) / STATES
 
+    @property
+    def copies_snapshots(self) -> bool:
+        """Whether participants on other nodes keep copies of its snapshots, and it keeps some of theirs.
+
+        A copy shows its keeper the weights of another stage. So there are none where the user limits who sees them.
+        """
+        limits_share = self.layout.stages > 1 and self.layout.max_model_share < 1
+        is_guarded = self.checkpoint.is_sealed or (limits_share and MODEL_SHARE not in self.checkpoint.unset)
+        is_trusted = self.is_supervised and not self.consensus.liars
+        return is_trusted and not is_guarded and self.train.local_snapshot_interval > 0
+
     @cached_property
     def codec_steps(self) -> CodecSteps:
         """The steps that calibrate and check the codec."""
@@ -285,6 +296,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         trains=spec.site.trains,
         has_direct_links=spec.direct is not None,
         is_supervised=spec.is_supervised,
+        copies_snapshots=spec.copies_snapshots,
         hands_over=spec.mesh.hands_over,
         sites_return=spec.site.is_awaited,
         wished_stage=spec.mesh.stage,

@@ -302,6 +302,8 @@ class MeshStatus:
     """If members keep the checkpoints: for each stage, how many people who are present have it in the newest one."""
     copies_commit: int = 0
     """The commit of that checkpoint."""
+    snapshot_commit: int = field(default=-1, kw_only=True)
+    """On a Ray cluster: the newest commit of which some node has a snapshot for each stage; -1 without one."""
     fewest_people: int = 0
     """The fewest groups that together have held every layer; 0 if even all of them have not."""
     relays: tuple[str, ...] = ()

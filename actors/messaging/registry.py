@@ -8,6 +8,7 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSections
 from actors.keeping.listing import FilesKept
+from actors.keeping.snapshot_choice import SnapshotsKept
 from actors.steps.consensus.schema import Channel, Message
 from actors.steps.sender_rules import all_rules
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
@@ -37,7 +38,7 @@ BACKGROUND = tuple(kind for kind in message_classes() if kind.channel is Channel
 
 def build_registry(run: ParticipantSections | None = None) -> MessageRegistry:
     """Return the registry of the core's messages, with those that extensions use in this run, or else in any."""
-    kinds: list[Any] = [*message_classes(), FilesKept]
+    kinds: list[Any] = [*message_classes(), FilesKept, SnapshotsKept]
     for message_kinds in _EXTENSIONS.all():
         kinds += message_kinds(run)
     return _registry_of(tuple(kinds))

@@ -23,6 +23,7 @@ from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.wire.frame import MAX_PAYLOAD
 from actors.transport.wire.values import Array, TensorSpec
+from checkpoint.states.snapshot_folder import SNAPSHOT_BLOCK_BYTES
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import codec_for
@@ -124,6 +125,9 @@ class TensorAdmission:
         if part is TransferKind.FILE:  # it is sealed, so it may come from any stage
             fits = all(one.dtype == "uint8" and math.prod(one.shape) <= FILE_CHUNK_BYTES for one in specs)
             return None if fits and self._spec.checkpoint.keepers else f"{_listed(specs)} is no chunk of a file"
+        if part is TransferKind.SNAPSHOT:
+            fits = all(one.dtype == "uint8" and math.prod(one.shape) <= SNAPSHOT_BLOCK_BYTES for one in specs)
+            return None if fits and self._spec.copies_snapshots else f"{_listed(specs)} is no chunk of a snapshot"
         if stage is None:
             return "the sender serves no stage"
         if specs and not isinstance(message, Message):

@@ -75,21 +75,22 @@ older one that is whole. While a member is away, it waits as long as before a re
 
 
 @dataclass(frozen=True)
-class _Chunks:
+class FileChunks:
     """Implements `ChunkSource` for a file or a listing."""
 
     source: Path | bytes
+    chunk_bytes: int = FILE_CHUNK_BYTES
     hashes: tuple[bytes, ...] = ()
 
     def read(self, chunk: int) -> Any:
-        start = chunk * FILE_CHUNK_BYTES
+        start = chunk * self.chunk_bytes
         data = b""
         if isinstance(self.source, bytes):
-            data = self.source[start : start + FILE_CHUNK_BYTES]
+            data = self.source[start : start + self.chunk_bytes]
         else:  # a file may be deleted meanwhile; a chunk of the wrong size then sends the receiver to others
             with contextlib.suppress(OSError, ValueError, OverflowError), self.source.open("rb") as file:
                 file.seek(start)
-                data = file.read(FILE_CHUNK_BYTES)
+                data = file.read(self.chunk_bytes)
         return np.frombuffer(data or b"\0", np.uint8)
 
 
@@ -163,7 +164,7 @@ class KeepingDriver:
                 case effects.Send(to, message):
                     self._send(to, message, ())
                 case SendChunk(to, request, source):
-                    chunks = _Chunks(source if isinstance(source, bytes) else self._folder.path / source)
+                    chunks = FileChunks(source if isinstance(source, bytes) else self._folder.path / source)
                     answer = StateChunk(request.part, 0, request.chunk, request.name)
                     self._send(to, answer, ChunkOf(chunks, request.chunk))
                     if isinstance(source, str) and not request.chunk:

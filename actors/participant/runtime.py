@@ -45,6 +45,7 @@ from actors.participant.live_source import LiveSource
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
+from actors.participant.snapshot_copies import SnapshotCopies
 from actors.participant.standstill import find_standstill
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import EffectExecutor, StepDriver
@@ -82,8 +83,8 @@ MAX_DETAILS_WAIT_S = 2.0
 fetch the same; with more, progress is shown later."""
 MAX_DETAILS_AFTER_END_S = 9.0
 """This long after the run's end, the report stops waiting for missing details, because the process is about to end."""
-_FOREIGN_TRANSFERS = (TransferKind.FILE, TransferKind.TOKENIZER)
-"""The transfers that use the step protocol's chunk messages, but belong to the keeper or to an extension."""
+_FOREIGN_TRANSFERS = (TransferKind.FILE, TransferKind.SNAPSHOT, TransferKind.TOKENIZER)
+"""The transfers that use the step protocol's chunk messages, but belong to a keeper or to an extension."""
 _EXTENSIONS: Hook[Callable[[ParticipantParts], list[ParticipantExtension]]] = Hook(
     "actors", "participant_hooks", "extensions"
 )
@@ -174,6 +175,8 @@ class ParticipantRuntime:
         self._checkpoints: RunCheckpoints | None = None
         self.keeping: KeepingDriver | None = None
         """Copies checkpoints once the run has begun, if its members keep them."""
+        self.snapshot_copies: SnapshotCopies | None = None
+        """Copies snapshots among the nodes once the run has begun, if it does so."""
         self._waiting: list[events.Event] = []
         """Events for the protocol until the run has begun."""
         self.lease_until = -math.inf if spec.is_supervised else math.inf
@@ -348,6 +351,10 @@ class ParticipantRuntime:
         if self.keeping is not None:
             checkpoints.keeping = self.keeping
             self._spawn(self.keeping.keep())
+        if spec.copies_snapshots and spec.folder:
+            self.snapshot_copies = SnapshotCopies(spec, context, self.shards, self._peers.send, self.handle, report)
+            self._spawn(self.snapshot_copies.keep())
+            self._spawn(self.snapshot_copies.fetch())
         if spec.checkpoint.is_sealed:
             sign = self._crypto.sign
             checkpoints.sealed = SealedStore(
@@ -397,6 +404,8 @@ class ParticipantRuntime:
             extension.handle(event)
         if self.keeping is not None and (not isinstance(event, events.Received) or _is_for_keepers(event.message)):
             self.keeping.handle(event)
+        if self.snapshot_copies is not None:
+            self.snapshot_copies.handle(event)
 
     async def ask(self, request: object) -> object | None:
         """Return the answer of the extension to which a driver's request belongs; None if this run has none."""
@@ -416,6 +425,8 @@ class ParticipantRuntime:
         self._storage.ban_restart = ban_restart
 
     def _steps_settled(self) -> None:
+        if self.snapshot_copies is not None:
+            self.snapshot_copies.settled()
         if self._steps is not None:
             for extension in self.extensions:
                 extension.settled(self._steps.protocol.context)
@@ -424,6 +435,8 @@ class ParticipantRuntime:
         """Pass an event of the shards to the protocol, after the keeper, gossip and admission have taken note of it."""
         if isinstance(event, events.PartSaved | events.StageFinalized) and self.keeping is not None:
             self.keeping.wake()
+        if isinstance(event, events.SnapshotsListed) and self.snapshot_copies is not None:
+            self.snapshot_copies.folder_changed()
         if isinstance(event, events.StageFinalized) and self._checkpoints is not None:
             event = self._checkpoints.with_header(event)
         if isinstance(event, events.ShardsReady):

@@ -71,6 +71,7 @@ def describe_run(
     core = runtime.gossip.core
     changes = protocol.context.proofs.view_changes if protocol else ()
     saved = protocol.context.decision.newest_checkpoint if protocol else NO_CHECKPOINT
+    copied = protocol.context.saved.copies.newest_common(protocol.context.step) if protocol else None
     links = tuple(
         LinkStatus(
             link.name,
@@ -124,6 +125,7 @@ def describe_run(
         stages=spec.layout.stages,
         away=_away(spec, core, protocol),
         without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
+        snapshot_commit=-1 if copied is None else copied,
         checkpoint=None if saved == NO_CHECKPOINT else saved,
         has_begun=protocol is not None and protocol.started,
         copies=kept[1] if kept else (),

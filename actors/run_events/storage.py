@@ -18,6 +18,16 @@ class SnapshotNotSaved(RunEvent):
 
 
 @event("disk", Severity.WARNING)
+class SnapshotNotCopied(RunEvent):
+    """A participant's disk does not take the copy of a snapshot. Another node keeps it, if there is one."""
+
+    participant: str
+    stage: int
+    reason: str
+    template = "{participant} cannot keep a copy of the snapshot of stage {stage}: {reason}"
+
+
+@event("disk", Severity.WARNING)
 class DecisionsNotKept(RunEvent):
     """Members that are away have to get these decisions from another member."""
 

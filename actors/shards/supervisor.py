@@ -169,7 +169,7 @@ class ShardSupervisor:
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
         if self._spec.is_supervised:  # after a restart, the run chooses its rollback before the shards are built
-            self._list_snapshots()
+            self.list_snapshots()
         is_lacking = not await self._open_tokens()
         self._data_ok |= not self._spec.trains  # it has all that this run needs
         self._opened = True
@@ -273,7 +273,7 @@ class ShardSupervisor:
             self._built = built
             self._chunks = ChunkWriter(self._spec, built.state, self._tell, self._add_event)
             self._profiler.built(self._spec, built.peak_flops)
-            self._list_snapshots()
+            self.list_snapshots()
             self._tell(
                 events.ShardsReady(
                     built.parameter_hash,
@@ -570,7 +570,7 @@ class ShardSupervisor:
                 self._snapshot_failed(snapshot, str(error))
             finally:
                 self._storing.discard(snapshot)
-            self._list_snapshots()
+            self.list_snapshots()
 
         self._storing.add(snapshot)
         self._spawn(store(), self._number - 1)
@@ -593,7 +593,7 @@ class ShardSupervisor:
         if isinstance(operation, effects.SaveSnapshot):
             self._saving.discard(operation)
         if isinstance(operation, effects.SaveSnapshot) or isinstance(answer, SnapshotFailed):
-            self._list_snapshots()
+            self.list_snapshots()
 
     def _snapshot_failed(self, operation: Operation, reason: str) -> None:
         """Report a full or damaged disk; it does not end the training."""
@@ -611,7 +611,12 @@ class ShardSupervisor:
         """None where nothing is kept."""
         return snapshot_folder(self._spec) if self._spec.folder and self._spec.stage.assigned else None
 
-    def _list_snapshots(self) -> None:
+    @property
+    def saving(self) -> frozenset[tuple[int, int]]:
+        """Timeline and commit of the snapshots that the shards are writing."""
+        return frozenset((snapshot.timeline, snapshot.commit) for snapshot in self._saving)
+
+    def list_snapshots(self) -> None:
         """Tell the protocol which states are on disk."""
         if self._snapshots is not None and not self._closed:
             self._tell(events.SnapshotsListed(self._snapshots.saved()))
@@ -619,7 +624,7 @@ class ShardSupervisor:
     def delete_snapshot(self, timeline: int, commit: int) -> None:
         """Delete a state from the disk; `SnapshotsListed` answers it."""
         self._delete_snapshot(timeline, commit)
-        self._list_snapshots()
+        self.list_snapshots()
 
     def _delete_snapshot(self, timeline: int, commit: int) -> None:
         if self._snapshots is not None:

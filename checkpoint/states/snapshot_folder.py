@@ -16,6 +16,8 @@ from checkpoint.storage.atomic_file import atomic_large_write
 
 MAX_SNAPSHOTS = 3
 """Number of snapshots to keep. A replica that crashes during a save still has the previous one, like all others."""
+SNAPSHOT_BLOCK_BYTES = 1 << 20
+"""The size of a snapshot's blocks, each of which has a hash."""
 _NAME = re.compile(r"stage-(\d{1,9})-timeline-(\d{1,9})-commit-(\d{1,12})\.state")
 _ROUND = re.compile(r"stage-(\d{1,9})-timeline-(\d{1,9})-commit-(\d{1,12})-after-(\d{1,9})-(\d{1,12})\.round")
 
@@ -33,16 +35,18 @@ class SnapshotFolder:
     Args:
         folder: created by the first `save`.
         stage: snapshots of other stages are ignored.
+        prunes: whether it keeps only the newest snapshots of its stage. Otherwise the caller chooses which ones go.
     """
 
-    def __init__(self, folder: Path, stage: int) -> None:
+    def __init__(self, folder: Path, stage: int, *, prunes: bool = True) -> None:
         self._folder = folder
+        self._prunes = prunes
         self.stage = stage
 
     def saved(self) -> frozenset[tuple[int, int]]:
         """Return (timeline, commit) of the newest snapshots, without verifying them."""
-        chains = self._chains()
-        return frozenset(sorted(chains)[-MAX_SNAPSHOTS:])
+        places = sorted(self._chains())
+        return frozenset(places[-MAX_SNAPSHOTS:] if self._prunes else places)
 
     def files_of(self, timeline: int, commit: int) -> list[Path]:
         """Return a whole state, and the rounds that lead from it to this snapshot."""
@@ -69,13 +73,8 @@ class SnapshotFolder:
         return len(rounds) < MAX_ROUNDS and sum(rounds) < MAX_ROUND_STATES * state
 
     def _found(self) -> dict[tuple[int, int], Path]:
-        found: dict[tuple[int, int], Path] = {}
-        with contextlib.suppress(OSError):
-            for path in self._folder.iterdir():
-                match = _NAME.fullmatch(path.name)
-                if match is not None and int(match[1]) == self.stage:
-                    found[int(match[2]), int(match[3])] = path
-        return found
+        found = all_snapshots(self._folder).items()
+        return {(timeline, commit): path for (stage, timeline, commit), path in found if stage == self.stage}
 
     def path(self, timeline: int, commit: int) -> Path:
         """Return where a snapshot is, or would be."""
@@ -107,6 +106,8 @@ class SnapshotFolder:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with atomic_large_write(path) as file:
             yield file
+        if not self._prunes:
+            return
         # The files are listed first, because another thread may add one.
         files = [*self._found().items(), *((place, path) for place, _, path in self._rounds())]
         chains = self._chains()
@@ -126,11 +127,23 @@ class SnapshotFolder:
 
     def delete_other_stages(self) -> None:
         """Delete the snapshots of other stages, after the participant has moved to this one."""
+        if not self._prunes:
+            return
         with contextlib.suppress(OSError):
             for path in self._folder.iterdir():
                 match = _NAME.fullmatch(path.name) or _ROUND.fullmatch(path.name)
                 if match is not None and int(match[1]) != self.stage:
                     delete_large_file(path)
+
+
+def all_snapshots(folder: Path) -> dict[tuple[int, int, int], Path]:
+    """Return the whole states in a folder, by stage, timeline and commit."""
+    found = {}
+    with contextlib.suppress(OSError):
+        for path in folder.iterdir():
+            if match := _NAME.fullmatch(path.name):
+                found[int(match[1]), int(match[2]), int(match[3])] = path
+    return found
 
 
 def delete_snapshots_from(folder: Path, timeline: int) -> None:

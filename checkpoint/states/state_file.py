@@ -130,22 +130,28 @@ def read_index(path: Path) -> PartIndex:
     """Return the index of a state file after comparing its hash. Raises DamagedError."""
     try:
         with path.open("rb") as file:
-            end = file.seek(0, os.SEEK_END) - FOOTER.size
-            file.seek(max(0, end))
-            size, digest = FOOTER.unpack(file.read(FOOTER.size)) if end >= 0 else (-1, b"")
-            if not 0 <= size <= min(end, MAX_INDEX_BYTES):
-                raise DamagedError(path.name, "is not a whole state")
-            file.seek(end - size)
-            data = file.read(size)
-        if blake3(data).digest() != digest:
-            raise DamagedError(path.name, "has an index that does not match its hash")
-        index = parse_index(data)
-        if len(index.files) != 1 or index.files[0].size != end - size:
-            raise DamagedError(path.name, "does not have the size that its index says")
+            return index_in(file, path.name)
     except OSError as error:
         raise DamagedError(path.name, f"cannot be read ({error.strerror})") from None
+
+
+def index_in(file: BinaryIO, name: str, expected: bytes | None = None) -> PartIndex:
+    """Return the index of an open state file. `expected` is its hash, if known. Raises DamagedError and OSError."""
+    end = file.seek(0, os.SEEK_END) - FOOTER.size
+    file.seek(max(0, end))
+    size, digest = FOOTER.unpack(file.read(FOOTER.size)) if end >= 0 else (-1, b"")
+    if not 0 <= size <= min(end, MAX_INDEX_BYTES):
+        raise DamagedError(name, "is not a whole state")
+    file.seek(end - size)
+    data = file.read(size)
+    if blake3(data).digest() != digest or expected not in (None, digest):
+        raise DamagedError(name, "has an index that does not match its hash")
+    try:
+        index = parse_index(data)
     except MalformedError as error:
-        raise DamagedError(path.name, f"has a malformed index: {error}") from None
+        raise DamagedError(name, f"has a malformed index: {error}") from None
+    if len(index.files) != 1 or index.files[0].size != end - size:
+        raise DamagedError(name, "does not have the size that its index says")
     return index
 
 

@@ -69,7 +69,7 @@ def _open_without_name(folder: Path) -> int | None:
     if sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
         return None
     try:
-        return os.open(folder, os.O_TMPFILE | os.O_WRONLY, 0o600)
+        return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600)
     except OSError:  # any other cause than the file system comes up again with a name
         return None
 

@@ -14,7 +14,7 @@ from orchestrator.config.roster import invited_roster
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.migrations.rosters import has_fixed_defaults
 from sharding.codecs.formats import codec_method
-from sharding.plan.steering import CHECKPOINT_INTERVAL, SNAPSHOT_INTERVAL
+from sharding.plan.steering import CHECKPOINT_INTERVAL, MODEL_SHARE, SNAPSHOT_INTERVAL
 
 COMPUTE_TYPE = "local.dtype"
 WIRE_TYPE = "codec.dtype"
@@ -23,7 +23,6 @@ STAGES = "layout.stages"
 REPLICAS = "layout.replicas"
 RANKS = "local.data_parallel"
 ZERO_STAGE = "local.zero_stage"
-MODEL_SHARE = "layout.max_model_share"
 OF_THE_LAYOUT = (STAGES, REPLICAS, RANKS, ZERO_STAGE, MODEL_SHARE)
 
 

@@ -349,6 +349,7 @@ class NodesWorld:
             self._place(home, node)
 
     def _place(self, home, node):
+        home.spec = replace(home.spec, node=node)
         home.head = HeadLink(self.head_values, partial(self._reaches_head, self.nodes[int(node)]))
         home.changes = partial(self._see_effect, int(node))
         state = ParticipantState(home.name, node, stage=home.spec.stage.index)

@@ -27,7 +27,7 @@ from checkpoint.format.tensor_entry import all_finite
 from checkpoint.states.joint_state_file import write_state_jointly
 from checkpoint.states.round_file import RoundTerms, StoredRound, write_round
 from checkpoint.states.shared_state import StateMap
-from checkpoint.states.snapshot_folder import SnapshotFolder
+from checkpoint.states.snapshot_folder import SNAPSHOT_BLOCK_BYTES, SnapshotFolder
 from checkpoint.states.state_file import block_hashes, open_state, write_state
 from checkpoint.storage.atomic_file import delete_unfinished
 from sharding.anonymous_files import anonymous_file, can_open_anonymous_files
@@ -37,8 +37,6 @@ from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 if TYPE_CHECKING:
     from sharding.engine.own_state import OwnState, SavedState
 
-SNAPSHOT_BLOCK_BYTES = 1 << 20
-"""The size of a snapshot's blocks, each of which has a hash."""
 HOLDER_PATIENCE_S = 60.0
 """A holder's update waits this long for its disk. Nobody needs it until the round's end."""
 OPEN_S = 60.0
@@ -69,7 +67,7 @@ def spill_folder(spec: ParticipantSpec) -> Path | None:
 
 def snapshot_folder(spec: ParticipantSpec) -> SnapshotFolder:
     """Return where snapshots of the participant's stage are."""
-    return SnapshotFolder(states_folder(spec), spec.stage.index)
+    return SnapshotFolder(states_folder(spec), spec.stage.index, prunes=not spec.copies_snapshots)
 
 
 def fetched_state(spec: ParticipantSpec) -> Path:

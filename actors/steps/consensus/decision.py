@@ -179,6 +179,8 @@ class Decision:
     """Whether the snapshot that is due at `step` is left out for its cost; see `save_costs.py`."""
     postpones_checkpoint: bool = field(default=False, metadata=ADDED)
     """Whether the checkpoint that its interval asks for at `step` is left out for its cost."""
+    adds_snapshot: bool = field(default=False, metadata=ADDED)
+    """Whether `step` gets a snapshot although none is due; see `snapshot_schedule.py`."""
 
     def pardoned_until(self, peer: str) -> int:
         """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""
@@ -408,7 +410,7 @@ class MemberReport:
     parameter_hash: str = ""
     """The hash of the parameters that it holds; empty while an update is under way."""
     snapshots: tuple[int, ...] = ()
-    """Commits of its stage that are on its disk."""
+    """Commits of its stage that are on its disk, or that it can fetch from the disk of another node."""
     newest_checkpoint: tuple[int, int] = NO_CHECKPOINT
     """Timeline and commit of the newest checkpoint that it knows of."""
     restoring: bool = False

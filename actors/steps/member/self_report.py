@@ -14,6 +14,7 @@ from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import Attempt
 from actors.steps.consensus.room import COUNTED
 from actors.steps.recovery.checkpoint_messages import StoreAccess
+from actors.steps.recovery.local_snapshots import loadable_snapshots
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared.checkpoint_rules import is_step_saved
 from actors.steps.shared.effects import Departed
@@ -80,7 +81,7 @@ class SelfReport(Part):
             context.plan.last_order[2] if followed else -1,
             unreachable,
             context.held.parameter_hash if context.held.commit >= 0 and context.held.applying is None else "",
-            context.rollback_candidates,
+            loadable_snapshots(context),
             context.saved.newest_checkpoint,
             context.held.restoring or may_restore,
             {

@@ -15,13 +15,14 @@ from actors.steps.shared.effects import (
     LoadSnapshot,
     SaveSnapshot,
 )
-from actors.steps.shared.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
+from actors.steps.shared.events import CheckpointUnusable, CopiesChanged, KeysNotGiven, SnapshotsListed, StateRestored
 from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.parameter_hashes import note_hash
 from actors.steps.shared.part import Part, on_event, on_timer
 from actors.steps.shared.save_costs import follows_cost, skips_first_snapshot
 from actors.steps.shared.setup import is_due
+from actors.steps.shared.snapshot_schedule import SnapshotSchedule
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import SNAPSHOT_INTERVAL
 
@@ -34,6 +35,24 @@ RETRY_FLOORS = 2.0
 provide the state, and the leader can admit a newcomer that reaches the store."""
 LONGEST = 400
 """Characters of a reason that is sent to others."""
+
+
+def needs_copy(context: StepContext) -> bool:
+    """Whether only a snapshot can give this participant the state of its stage. It then fetches a copy."""
+    if context.ready or context.held.applying is not None or context.me.stage < 0:
+        return False
+    if context.step <= context.setup.first_commit and not context.decision.rollbacks:
+        return False  # new shards begin with that state
+    others = {replica.peer_id for replica in context.view.replicas(context.me.stage)} - {context.me.peer_id}
+    return others.isdisjoint(context.peers.reachable.intersection(context.decision.holders))
+
+
+def loadable_snapshots(context: StepContext) -> tuple[int, ...]:
+    """Return the commits of its stage that this participant has on its disk, or would fetch from another."""
+    copied = context.saved.copies.commits_of(context.me.stage)
+    # A leader waits for a member that names the step under way, so that one has to be on its way.
+    newest = context.step if copied and needs_copy(context) else context.step - 1
+    return tuple(sorted({*context.rollback_candidates, *(commit for commit in copied if commit <= newest)}))
 
 
 class LocalSnapshots(Part):
@@ -50,15 +69,22 @@ class LocalSnapshots(Part):
         self._loads_initial = False
         """Whether that restore needs no snapshot, but the initial weights."""
         self._dropped: set[tuple[int, int]] = set()
+        self._schedule = SnapshotSchedule(context.now) if context.setup.copies_snapshots else None
+        if self._schedule is not None:
+            context.saved.costs.snapshots = self._schedule
 
     def decided(self, change: DecisionChange) -> None:
         """Snapshots of another stage, or of an abandoned timeline, are useless."""
+        context = self._context
+        if self._schedule is not None and context.view.peers != change.view_before.peers:
+            lost = change.view_before.peers - context.view.peers - context.peers.reachable
+            self._schedule.members_changed(context.now, len(lost) if context.paxos.is_admitted else 0)
         if change.stage_changed:
             self._context.saved.snapshots = frozenset()
             self.shards_lost()
         elif change.rolled_back:
             self._asked = -1  # that commit may come again
-            context = self._context
+            context.saved.costs.snapshots.abandon()
             if context.setup.is_supervised and context.held.restoring and self._restored != context.step:
                 self._abandon_restore()
             self.tidy()
@@ -69,6 +95,17 @@ class LocalSnapshots(Part):
         self._context.timeouts.cancel(("load",))
         self._context.timeouts.cancel(("fetch",))
 
+    @on_event(CopiesChanged)
+    def copies_changed(self, event: CopiesChanged) -> None:
+        """Note which snapshots other nodes have. The leader may be waiting to hear that this stage can be loaded."""
+        context = self._context
+        before = loadable_snapshots(context)
+        context.saved.copies = event.copies
+        if self._schedule is not None:
+            self._schedule.copies_changed(context.now, event.copies)
+        if needs_copy(context) and loadable_snapshots(context) != before:
+            context.parameters_changed()
+
     @on_event(SnapshotsListed)
     def listed(self, event: SnapshotsListed) -> None:
         """Note which snapshots are on the disk.
@@ -77,7 +114,8 @@ class LocalSnapshots(Part):
         """
         context = self._context
         context.saved.snapshots = event.snapshots
-        context.saved.costs.snapshots.end(context.now)
+        if self._schedule is None:  # otherwise a save lasts until it is copied
+            context.saved.costs.snapshots.end(context.now)
         self.tidy()
         is_there = self._can_restore() or self._earlier in context.rollback_candidates or self._loads_initial
         if context.timeouts.is_running(("load",)) and context.held.restoring and not is_there:
@@ -102,12 +140,15 @@ class LocalSnapshots(Part):
         commit = context.held.commit
         length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
         is_first = commit == context.setup.first_commit
-        due = every > 0 and (is_due(every, commit, length) or is_first)
+        is_added = commit == context.step and context.decision.adds_snapshot
+        due = every > 0 and (is_due(every, commit, length) or is_first or is_added)
         if not due or self._is_postponed(commit) or commit in (self._asked, *context.rollback_candidates):
             return
         self._asked = commit
         if not is_first:  # that one competes with the start of the run
             context.saved.costs.snapshots.begin(context.now)
+            if self._schedule is not None:
+                self._schedule.awaited_commit = commit
         context.out.append(SaveSnapshot(context.timeline_of(commit), commit, self._round() if every == 1 else None))
 
     def _is_postponed(self, commit: int) -> bool:

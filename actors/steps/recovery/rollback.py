@@ -91,13 +91,19 @@ def snapshot_commits(
     found: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
     for member in context.view.members:
         report = None if is_contributor(context, member.peer_id) else member_reports.reports.get(member.peer_id)
-        for commit in report.snapshots if report is not None and member.peer_id in context.peers.reachable else ():
-            found[member.stage].setdefault(commit, set()).add(member.peer_id)
+        if report is not None and member.peer_id in context.peers.reachable:
+            for commit in {*report.snapshots, *_copies_for(context, member.peer_id, member.stage)}:
+                found[member.stage].setdefault(commit, set()).add(member.peer_id)
     for peer, join in admission_queue.joiners.items():
         if _may_enter(context, peer, join):
-            for commit in join.report.snapshots:
+            for commit in {*join.report.snapshots, *_copies_for(context, peer, join.stage)}:
                 found[join.stage].setdefault(commit, set()).add(peer)
     return found
+
+
+def _copies_for(context: StepContext, peer: str, stage: int) -> frozenset[int]:
+    """Return the commits that a participant can fetch. A newcomer may not have heard of them yet; a guest gets none."""
+    return frozenset() if peer in context.peers.tickets else context.saved.copies.commits_of(stage)
 
 
 def snapshot_rollback(
@@ -291,6 +297,7 @@ def _rollback_to(
         codec_learns=True,
         load_signs=(),
         postpones_snapshot=False,
+        adds_snapshot=False,
         postpones_checkpoint=False,
         best=best_after_rollback(decision.best, commit),
         manifests=manifests_to_name(context, commit),

@@ -23,6 +23,8 @@ class TransferKind(StrEnum):
     TOKENIZER = "tokenizer"
     FILE = "file"
     """A file of a store that members keep, or a listing of such files."""
+    SNAPSHOT = "snapshot"
+    """The file of a snapshot, of any stage."""
 
 
 @dataclass(frozen=True)

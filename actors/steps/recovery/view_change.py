@@ -388,6 +388,7 @@ def next_view(
         codec_learns=decision.codec_learns,
         load_signs=decision.load_signs,
         postpones_snapshot=decision.postpones_snapshot,
+        adds_snapshot=decision.adds_snapshot,
         convicted=(*convicted, *(one.peer for one in evidence)),
         pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
         changes=changes,

@@ -28,6 +28,7 @@ from actors.steps.consensus.room import MAX_PROFILES
 from actors.steps.shared.arrays import same_squares
 from actors.steps.shared.checkpoint_rules import best_of_record, manifests_to_name
 from actors.steps.shared.founders import founders_among
+from actors.steps.shared.save_costs import snapshot_is_due
 from actors.steps.shared.steering_rules import losses_after
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import with_voters
@@ -72,6 +73,8 @@ def step_decision(
     next_commit = context.step if closing else context.step + order.length
     saved = context.saved
     is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
+    is_snapshot_due = snapshot_is_due(context.setup, next_commit)
+    takes_snapshot = saved.costs.snapshots.is_wanted(context.setup, context.now, next_commit)
     commit = Decision(
         decision.slot + 1,
         context.view.number,
@@ -104,7 +107,8 @@ def step_decision(
         level=LAST_LEVEL,
         best=best_of_record(context, record, next_commit, is_saved=is_saved),
         losses=losses_after(context, record),
-        postpones_snapshot=saved.costs.postpones_snapshot(context.setup, context.now, next_commit),
+        postpones_snapshot=is_snapshot_due and not takes_snapshot,
+        adds_snapshot=takes_snapshot and not (is_snapshot_due or closing),
         postpones_checkpoint=saved.costs.postpones_checkpoint(context.setup, context.now, next_commit, order.length),
     )
     return with_voters(context, commit)

@@ -9,6 +9,7 @@ from typing import Any
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.endpoints import Endpoint
+from actors.steps.shared.known_copies import KnownCopies
 from actors.steps.shared.shard_jobs import ChunkSource, Job, NotFinite, PartFailure, Tensors, TokensOf
 from sharding.finite import Origin
 from sharding.plan.named_sums import NO_SUMS, NamedSums
@@ -328,6 +329,13 @@ class SnapshotsListed:
 
 
 @dataclass(frozen=True)
+class CopiesChanged:
+    """The nodes of a Ray cluster have other snapshots than before, or are other nodes."""
+
+    copies: KnownCopies
+
+
+@dataclass(frozen=True)
 class StateRestored:
     """A state from the local disk or the checkpoint store is in the shards."""
 
@@ -558,6 +566,7 @@ Event = (
     | OffloadDone
     | SnapshotsListed
     | DecisionStored
+    | CopiesChanged
     | CheckpointsListed
     | KeysNotGiven
     | CheckpointCommitted

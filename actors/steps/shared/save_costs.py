@@ -60,7 +60,7 @@ def returns_to_checkpoints(setup: StepSetup) -> bool:
 
 
 @dataclass
-class _Save:
+class Save:
     """A save that is being measured."""
 
     began_at: float
@@ -75,7 +75,7 @@ class SaveCost:
 
     def __init__(self, busy_share: float) -> None:
         self._busy_share = busy_share
-        self._save: _Save | None = None
+        self._save: Save | None = None
         self._earlier_delay_s = 0.0
         self._usual_s = defaultdict[bool, deque[float]](lambda: deque(maxlen=USUAL_STEPS))
         """The times of recent steps without such a save, by whether they have validated."""
@@ -91,7 +91,7 @@ class SaveCost:
 
     def begin(self, now: float) -> None:
         """A save begins. One that has not ended by now is not measured."""
-        self._save = _Save(now)
+        self._save = Save(now)
         self.since = now
 
     def end(self, now: float) -> None:
@@ -112,15 +112,16 @@ class SaveCost:
         usual_s = self._usual_s[has_validated] or self._usual_s[False]  # a validation may then count as a delay
         save.rounds += 1
         save.delay_s += seconds - steps * median(usual_s) if usual_s else math.inf
-        if save.ended_at is None or save.rounds < SLOWED_STEPS:
-            return
-        duration_s = save.ended_at - save.began_at
+        if save.ended_at is not None and save.rounds >= SLOWED_STEPS:
+            self._measure(save, save.ended_at - save.began_at)
+            self._save = None
+
+    def _measure(self, save: Save, duration_s: float) -> None:
         # A delay beyond the duration is that of another member's slower disk if it recurs, and else an accident.
         known_s = save.delay_s if math.isfinite(save.delay_s) else 0.0
         recurring_s = min(known_s, self._earlier_delay_s)
         self.seconds = max(min(save.delay_s, duration_s), recurring_s, self._busy_share * duration_s)
         self._earlier_delay_s = known_s
-        self._save = None
 
     def gap_s(self, setup: StepSetup) -> float:
         """Return the least time from one save to the next."""
@@ -137,11 +138,28 @@ class SaveCost:
         return now - self.since < max(self.gap_s(setup), busy_s / TIME_SHARE)
 
 
+def snapshot_is_due(setup: StepSetup, commit: int) -> bool:
+    """Whether the interval asks for a snapshot of a commit."""
+    return is_due(setup.snapshot_interval, commit, setup.rounds.length(commit))
+
+
+class SnapshotCost(SaveCost):
+    """Measures snapshots that stay on the disk to which they are written."""
+
+    def __init__(self) -> None:
+        super().__init__(SNAPSHOT_BUSY_SHARE)
+
+    def is_wanted(self, setup: StepSetup, now: float, commit: int) -> bool:
+        """Whether the commit that a leader proposes gets a snapshot."""
+        is_costly = self.is_writing or self.is_too_early(setup, now)
+        return snapshot_is_due(setup, commit) and not (is_costly and follows_cost(setup, SNAPSHOT_INTERVAL))
+
+
 class SaveCosts:
     """The costs of both kinds. `LocalSnapshots` and `CheckpointSaver` say when their saves begin and end."""
 
     def __init__(self) -> None:
-        self.snapshots = SaveCost(SNAPSHOT_BUSY_SHARE)
+        self.snapshots = SnapshotCost()
         self.checkpoints = SaveCost(CHECKPOINT_BUSY_SHARE)
         self._committed_at: float | None = None
 
@@ -153,14 +171,8 @@ class SaveCosts:
                 cost.add_round(now - self._committed_at, steps, has_validated=has_validated)
         self._committed_at = now
 
-    def postpones_snapshot(self, setup: StepSetup, now: float, commit: int) -> bool:
-        """Whether a leader leaves out the snapshot that is due at the commit which it proposes."""
-        is_next = is_due(setup.snapshot_interval, commit, setup.rounds.length(commit))
-        is_costly = self.snapshots.is_writing or self.snapshots.is_too_early(setup, now)
-        return is_next and is_costly and follows_cost(setup, SNAPSHOT_INTERVAL)
-
     def postpones_checkpoint(self, setup: StepSetup, now: float, commit: int, length: int) -> bool:
-        """Whether it leaves out the checkpoint, after a round of `length` steps. A milestone is always written."""
+        """Whether a leader leaves out the checkpoint after a round of `length` steps. Milestones are always written."""
         first = commit - length + 1
         if not is_due(setup.checkpoint_interval, first, length) or is_due(setup.checkpoint.keep_every_n, first, length):
             return False

@@ -27,6 +27,7 @@ from actors.steps.shared.endpoints import Endpoint
 from actors.steps.shared.events import OffloadDone
 from actors.steps.shared.faults import FaultRecord
 from actors.steps.shared.hooks import Hooks
+from actors.steps.shared.known_copies import KnownCopies
 from actors.steps.shared.measured_speeds import MeasuredSpeeds
 from actors.steps.shared.policies import CheckFindings, MeshPolicy, RecoveryRules, TensorPaths, TrustPolicy
 from actors.steps.shared.save_costs import SaveCosts
@@ -262,6 +263,8 @@ class SavedStates:
     """The newest checkpoint whose writers are chosen."""
     announced: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)
     """The newest checkpoint that was announced to a member which has no store to look for it."""
+    copies: KnownCopies = field(default_factory=KnownCopies, kw_only=True)
+    """The snapshots on all nodes of a Ray cluster."""
     costs: SaveCosts = field(default_factory=SaveCosts, kw_only=True)
     """What saves cost the training, as this member has measured it."""
 

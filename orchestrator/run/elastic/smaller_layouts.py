@@ -9,13 +9,13 @@ from actors.interface.shard_needs import counted
 from actors.shards.memory_fit import FreeMemory, shortage
 from orchestrator.config.checks import check, with_model_share
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.unset import MODEL_SHARE
 from orchestrator.run.cluster.machines import Machine
 from orchestrator.run.elastic.resizing import Size
 from orchestrator.run.preparation.survey import placed
 from sharding.codecs.formats import codec_method
 from sharding.plan.flops import forward_flops
 from sharding.plan.partition import partition
+from sharding.plan.steering import MODEL_SHARE
 from sharding.train_config import LostStagePolicy
 
 GIB = 1 << 30

@@ -14,12 +14,12 @@ from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, counted, gpus_per
 from actors.shards.memory_fit import shortage
 from orchestrator.config.checks import check, with_model_share
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.unset import MODEL_SHARE, RANKS, REPLICAS, ZERO_STAGE
+from orchestrator.config.unset import RANKS, REPLICAS, ZERO_STAGE
 from orchestrator.run.cluster.machines import Machine, room_for
 from orchestrator.run.preparation.snapshot_room import without_snapshots
 from orchestrator.run.preparation.survey import Survey, placed
 from sharding.config import LayoutConfig
-from sharding.plan.steering import SNAPSHOT_INTERVAL
+from sharding.plan.steering import MODEL_SHARE, SNAPSHOT_INTERVAL
 
 GIB = 1 << 30
 

@@ -16,6 +16,7 @@ from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.recovery.chunk_fetch import ChunksInMemory
 from actors.steps.shared import events
+from actors.steps.shared.known_copies import KnownCopies
 from tests.actors.steps.support.builders import CONFIG, Desk, commit_of, decision_of, lead, report_of, voters
 
 MEMBERS = voters(a=0, b=0, c=1, d=1)
@@ -98,6 +99,7 @@ def other(rng: random.Random) -> events.Event:
             events.StateNotLoaded(commit, "torn"),
             events.ChunkStored(commit, rng.choice([0, 1]), rng.choice([b"", bytes(16)]), rng.random() < 0.5, peer),
             events.SnapshotsListed(frozenset({(0, 2), (0, commit)})),
+            events.CopiesChanged(KnownCopies((frozenset({2, commit}),), 2, 2, (1,))),
             events.CheckpointUnusable(0, commit, "torn"),
             events.CheckpointsListed(((0, commit),)),
             events.SaveFailed(0, commit, "full"),

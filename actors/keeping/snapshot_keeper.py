@@ -1,0 +1,151 @@
+"""One participant's side of copying snapshots among the nodes of a Ray cluster, without files or sockets."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+
+from actors.keeping.snapshot_choice import NO_PLACE, KeptSnapshot, SnapshotsKept, SnapshotSpread
+from actors.steps.shared.effects import Send
+from checkpoint.states.snapshot_folder import Place
+
+ANNOUNCE_S = 30.0
+"""An announcement is repeated after this time, in case it was lost."""
+FULL_S = 60.0
+"""After the disk has refused a copy, other participants keep this one's share for this long."""
+MAX_UNUSABLE = 8
+"""A participant remembers this many snapshots that it could not use."""
+
+
+@dataclass(frozen=True)
+class OwnState:
+    """What the step protocol and the shards say about this participant."""
+
+    stage: int = -1
+    is_member: bool = False
+    is_leaving: bool = False
+    timeline: int = 0
+    step: int = -1
+    held_commit: int = -1
+    needs_copy: bool = False
+    """Whether its shards lack the state of the step, and no other replica can provide it."""
+    saving: Collection[Place] = ()
+    """The snapshots that its shards are writing."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What the caller has to do now."""
+
+    messages: list[Send]
+    delete: list[KeptSnapshot]
+    fetch: list[KeptSnapshot]
+    """The most urgent comes first."""
+    load: KeptSnapshot | None
+    """The one of these for which the run waits."""
+
+
+class SnapshotKeeper:
+    """Each participant announces what it has, and fetches what it lacks and should have, as `Keeper` does.
+
+    The caller reports peers, announcements and failures as they come, and then calls `plan`. It also does so every few
+    seconds. Guests with tickets must not be reported, since snapshots are not sealed.
+
+    Args:
+        me: this participant's peer id.
+        node: the id of its node.
+        stage_bytes: the memory that each stage takes.
+        timeline_of: returns the timeline on which the run has made a commit.
+    """
+
+    def __init__(self, me: str, node: str, stage_bytes: Sequence[int], timeline_of: Callable[[int], int]) -> None:
+        self._me = me
+        self._stage_bytes = stage_bytes
+        self._timeline_of = timeline_of
+        self.peers: set[str] = set()
+        self._announced: dict[str, SnapshotsKept] = {}
+        self._own = SnapshotsKept(node)
+        self._told = self._own
+        """The last announcement to all."""
+        self._untold: set[str] = set()
+        """The peers that may have missed it."""
+        self._announce_at = -math.inf
+        self._full_until = -math.inf
+        self._unusable: deque[KeptSnapshot] = deque(maxlen=MAX_UNUSABLE)
+        self.spread = SnapshotSpread({me: self._own}, stage_bytes, self._is_current)
+        """As of the last plan."""
+
+    def _is_current(self, place: Place) -> bool:
+        return place != NO_PLACE and place[0] == self._timeline_of(place[1])
+
+    def peer_up(self, peer: str) -> None:
+        """A participant can be reached."""
+        if peer not in self.peers:
+            self.peers.add(peer)
+            self._untold.add(peer)
+
+    def peer_lost(self, peer: str) -> None:
+        """It may have told only some of its last copy, so that the others have not seen a commit become safe."""
+        self.peers.discard(peer)
+        if self._announced.pop(peer, None) is not None and self._own != self._told:
+            self._announce_at = -math.inf
+
+    def received(self, peer: str, message: SnapshotsKept) -> None:
+        """Take an announcement."""
+        if peer not in self._announced:  # its side of the link may have formed after ours
+            self._untold.add(peer)
+        self._announced[peer] = message
+
+    def disk_failed(self, now: float) -> None:
+        """The disk has no room for a copy."""
+        self._full_until = now + FULL_S
+
+    def give_up(self, snapshot: KeptSnapshot) -> None:
+        """Let the run do without a snapshot that cannot be fetched or loaded."""
+        self._unusable.append(snapshot)
+
+    def plan(self, now: float, state: OwnState, files: Sequence[KeptSnapshot]) -> Plan:
+        """Return what follows from all that is known. `files` are the snapshots on this participant's disk."""
+        own = replace(
+            self._own,
+            stage=state.stage,
+            is_member=state.is_member,
+            is_leaving=state.is_leaving,
+            is_full=now < self._full_until,
+            snapshots=tuple(sorted(files)),
+            unusable=tuple(self._unusable),
+        )
+        is_complete = state.is_member and self.peers <= self._announced.keys()
+        disks = self._announced | {self._me: own}
+        spread = self.spread = SnapshotSpread(disks, self._stage_bytes, self._is_current, is_complete=is_complete)
+        # A file of a later timeline is from a rollback of which this participant has yet to hear.
+        kept = spread.to_keep(state.stage, files) | {file for file in files if file.timeline > state.timeline}
+        self._own = _from_safe(replace(own, snapshots=tuple(sorted(kept))), spread.safe)
+        load = spread.to_load(state.stage, state.step) if state.needs_copy else None
+        wanted = [snapshot for snapshot in spread.to_copy(self._me) if not _writes_itself(state, snapshot)]
+        here = {(file.stage, file.place) for file in files}
+        fetch = [one for one in filter(None, [load, *wanted]) if (one.stage, one.place) not in here]
+        return Plan(self._announcements(now), sorted(set(files) - kept), fetch, load if load in fetch else None)
+
+    def _announcements(self, now: float) -> list[Send]:
+        """All see for themselves that a commit is safe, and that older ones go. That saves a third of the messages."""
+        receivers = self._untold & self.peers
+        self._untold = set()
+        if now >= self._announce_at or self._own != _from_safe(self._told, self._own.safe):
+            receivers = self.peers
+            self._told = self._own
+            self._announce_at = now + ANNOUNCE_S
+        return [Send(peer, self._own) for peer in sorted(receivers)]
+
+
+def _from_safe(announcement: SnapshotsKept, safe: Place) -> SnapshotsKept:
+    """Return an announcement without the snapshots before a safe commit."""
+    return replace(announcement, safe=safe, snapshots=tuple(one for one in announcement.snapshots if one.place >= safe))
+
+
+def _writes_itself(state: OwnState, snapshot: KeptSnapshot) -> bool:
+    """Whether this participant's shards are writing a snapshot, or will when they get to its commit."""
+    is_replica = state.is_member and state.stage == snapshot.stage
+    return is_replica and (snapshot.place in state.saving or state.held_commit < snapshot.commit)

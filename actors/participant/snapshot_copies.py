@@ -1,0 +1,376 @@
+"""Drives a participant's `SnapshotKeeper` with its folder and its links, so that no stage depends on one node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from actors.interface.spec import ParticipantSpec
+from actors.keeping.snapshot_choice import KeptSnapshot, SnapshotsKept
+from actors.keeping.snapshot_keeper import ANNOUNCE_S, OwnState, Plan, SnapshotKeeper
+from actors.participant.keeping_driver import FileChunks
+from actors.run_events.base import RunEvent
+from actors.run_events.checkpoints import CopyDamaged
+from actors.run_events.storage import SnapshotNotCopied
+from actors.shards.supervisor import ShardSupervisor
+from actors.steps.recovery.chunk_fetch import Chunking, ChunkRequests, page
+from actors.steps.recovery.local_snapshots import needs_copy
+from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
+from actors.steps.shared import effects, events
+from actors.steps.shared.known_copies import KnownCopies
+from actors.steps.shared.shard_jobs import ChunkOf, Payload
+from actors.steps.shared.step_state import StepContext
+from checkpoint.states.large_files import delete_large_file
+from checkpoint.states.snapshot_folder import SNAPSHOT_BLOCK_BYTES, SnapshotFolder, all_snapshots
+from checkpoint.states.state_copy import StateCopy, state_identity
+from checkpoint.storage.free_space import free_bytes
+
+WINDOW = 16
+"""The chunks that one provider is asked for at a time. They wait in memory until they are written."""
+PATIENCE_S = 60.0
+"""A provider that sends nothing for this long is dropped. Chunks give way to the traffic of steps."""
+RETRY_S = 1.0
+"""The pause after a copy has failed."""
+MAX_FAILURES = 3
+"""A snapshot is given up after this many failures to fetch or load it."""
+SPARE_BYTES = 16 << 20
+"""A copy leaves this much of the disk free, beside room for the largest snapshot. A full disk cannot store votes."""
+LOOK_S = 0.05
+"""The time between two looks at whether a snapshot is off the node."""
+
+
+@dataclass
+class _Transfer:
+    """A snapshot that is being fetched."""
+
+    snapshot: KeptSnapshot
+    requests: ChunkRequests
+    heard_at: float
+    arrived: dict[int, bytes] = field(default_factory=dict)
+    """The chunks that wait to be written."""
+    senders: dict[int, str] = field(default_factory=dict)
+    dropped: set[str] = field(default_factory=set)
+    """The providers that have failed."""
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class SnapshotCopies:
+    """Copies snapshots in the background, one at a time, and is the only one to delete old ones.
+
+    All lie in the participant's folder of states under their usual names. So shards load a copy as they load their own
+    snapshot. Run `keep` and `fetch` as tasks. Everything runs in one event loop, but for the calls to the disk.
+
+    Args:
+        spec: the participant.
+        context: of its step protocol.
+        shards: write and load the snapshots of its stage.
+        send: queues a message with its payload.
+        tell: takes events for the step protocol.
+        report: takes events for the user.
+    """
+
+    def __init__(
+        self,
+        spec: ParticipantSpec,
+        context: StepContext,
+        shards: ShardSupervisor,
+        send: Callable[[str, object, Payload], None],
+        tell: Callable[[events.Event], None],
+        report: Callable[[RunEvent], None],
+    ) -> None:
+        self._spec = spec
+        self._context = context
+        self._shards = shards
+        self._send = send
+        self._tell = tell
+        self._report = report
+        self._now = asyncio.get_running_loop().time
+        self._keeper = SnapshotKeeper(context.me.peer_id, spec.node, context.setup.stage_bytes, context.timeline_of)
+        self._files: set[KeptSnapshot] = set()
+        self._disk = asyncio.Lock()
+        """Held while the folder is listed or changed, so that `_files` never goes back in time."""
+        self._is_listed = False
+        self._state = OwnState()
+        self._plan = Plan([], [], [], None)
+        self._known = KnownCopies()
+        self._woken = asyncio.Event()
+        self._has_work = asyncio.Event()
+        self._transfer: _Transfer | None = None
+        self._failures: Counter[KeptSnapshot] = Counter()
+        self._wrong_senders: dict[KeptSnapshot, set[str]] = {}
+        self._problem = ""
+
+    # Events
+
+    def handle(self, event: events.Received | events.PeerUp | events.PeerLost) -> None:
+        """Take news of a peer, or any message. Guests with tickets are ignored."""
+        keeper = self._keeper
+        if isinstance(event, events.PeerUp) and not event.ticket:
+            keeper.peer_up(event.peer)
+            self._woken.set()
+        elif isinstance(event, events.PeerLost) and event.peer in keeper.peers:
+            keeper.peer_lost(event.peer)
+            self._replan()  # the step protocol hears of the loss next, and must not count on that disk
+            self._woken.set()
+        elif isinstance(event, events.Received) and event.peer in keeper.peers:
+            self._receive(event)
+
+    def _receive(self, event: events.Received) -> None:
+        match event.message:
+            case SnapshotsKept() as announcement:
+                self._keeper.received(event.peer, announcement)
+                self._woken.set()
+            case ChunkRequest(part=TransferKind.SNAPSHOT) as request:
+                self._provide(event.peer, request)
+            case StateChunk(part=TransferKind.SNAPSHOT) | ChunkPage(part=TransferKind.SNAPSHOT) as answer:
+                # The link stops reading a peer while its tensors are held, so a slow disk would delay the step.
+                data = event.tensors[0].tobytes() if event.tensors else b""
+                self._take(event.peer, answer.name, answer.chunk, data)
+
+    def folder_changed(self) -> None:
+        """The shards have written or deleted a snapshot."""
+        self._is_listed = False
+        self._woken.set()
+
+    def settled(self) -> None:
+        """The step protocol has handled its events."""
+        if self._own_state() != self._state:
+            self._woken.set()
+
+    def _own_state(self) -> OwnState:
+        context = self._context
+        return OwnState(
+            stage=context.me.stage,
+            is_member=context.paxos.is_admitted,
+            is_leaving=bool(context.process.leaving),
+            timeline=context.timeline,
+            step=context.step,
+            held_commit=context.held.commit,
+            needs_copy=needs_copy(context),
+            saving=self._shards.saving,
+        )
+
+    # The folder
+
+    async def keep(self) -> None:
+        """Announce what is here, and delete what nobody needs, until the participant closes."""
+        while True:
+            self._woken.clear()
+            async with self._disk:
+                while not self._is_listed:
+                    await self._list()
+                self._replan()
+                await self._delete(self._plan.delete)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ANNOUNCE_S / 3):
+                    await self._woken.wait()
+
+    def _replan(self) -> None:
+        self._state = self._own_state()
+        plan = self._plan = self._keeper.plan(self._now(), self._state, sorted(self._files))
+        for effect in plan.messages:
+            self._send(effect.to, effect.message, ())
+        if plan.fetch:
+            self._has_work.set()
+        if self._transfer is not None:
+            self._transfer.woken.set()
+        safe = self._keeper.spread.safe
+        for snapshot in [one for one in self._failures if one.place < safe]:
+            del self._failures[snapshot]
+            self._wrong_senders.pop(snapshot, None)
+        if (known := self._keeper.spread.known_copies()) != self._known:
+            self._known = known
+            self._tell(events.CopiesChanged(known))
+
+    async def _list(self) -> None:
+        self._is_listed = True
+        found = await asyncio.to_thread(self._read_folder)
+        for snapshot in self._files - found:  # shards delete what they cannot load, and it is then fetched again
+            if self._state.needs_copy:
+                self._failed(snapshot)
+        self._files = found
+
+    def _read_folder(self) -> set[KeptSnapshot]:
+        found = set()
+        for (stage, timeline, commit), path in all_snapshots(self._spec.states_folder).items():
+            with contextlib.suppress(OSError):  # it has just been deleted, or is too short to be a state
+                found.add(KeptSnapshot(stage, timeline, commit, *state_identity(path)))
+        return found
+
+    def _folder_of(self, snapshot: KeptSnapshot) -> SnapshotFolder:
+        return SnapshotFolder(self._spec.states_folder, snapshot.stage)
+
+    async def _delete(self, snapshots: Collection[KeptSnapshot]) -> None:
+        def delete() -> None:
+            for snapshot in snapshots:
+                with contextlib.suppress(OSError):  # the next listing finds it again
+                    delete_large_file(self._folder_of(snapshot).path(*snapshot.place))
+
+        if snapshots:
+            self._files.difference_update(snapshots)
+            await asyncio.to_thread(delete)
+            if any(snapshot.stage == self._state.stage for snapshot in snapshots):
+                self._shards.list_snapshots()
+
+    # Providing and fetching
+
+    def _provide(self, peer: str, request: ChunkRequest) -> None:
+        snapshot = next((one for one in self._files if one.digest == request.name), None)
+        if snapshot is None or not 0 <= request.chunk * SNAPSHOT_BLOCK_BYTES < snapshot.size:
+            self._send(peer, page(request, b""), ())
+            return
+        chunks = FileChunks(self._folder_of(snapshot).path(*snapshot.place), SNAPSHOT_BLOCK_BYTES)
+        answer = StateChunk(request.part, request.commit, request.chunk, request.name)
+        self._send(peer, answer, ChunkOf(chunks, request.chunk))
+
+    def _take(self, peer: str, name: bytes, chunk: int, data: bytes) -> None:
+        transfer = self._transfer
+        if transfer is None or name != transfer.snapshot.digest or not transfer.requests.is_owed(chunk, peer):
+            return
+        if len(data) == Chunking(transfer.snapshot.size, SNAPSHOT_BLOCK_BYTES).elements(chunk):
+            transfer.arrived[chunk] = data
+            transfer.senders[chunk] = peer
+        else:
+            transfer.dropped.add(peer)
+        transfer.woken.set()
+
+    async def fetch(self) -> None:
+        """Fetch what this participant should have, until it closes."""
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            if not self._plan.fetch or self._context.finished:
+                continue
+            snapshot = self._plan.fetch[0]
+            failures = self._failures[snapshot]
+            try:
+                await self._copy(snapshot)
+            except OSError as error:
+                self._not_written(snapshot, error.strerror or str(error))
+            self._replan()
+            self._woken.set()
+            if self._failures[snapshot] > failures:
+                await asyncio.sleep(RETRY_S)
+
+    async def _copy(self, snapshot: KeptSnapshot) -> None:
+        """Fetch and verify a snapshot, unless its providers fail or it is no longer needed. Raises OSError."""
+        path = self._folder_of(snapshot).path(*snapshot.place)
+        largest = max(one.size for one in (snapshot, *self._files))
+        room = snapshot.size + SPARE_BYTES + (0 if snapshot == self._plan.load else largest)
+
+        def begin() -> StateCopy:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if (free := free_bytes(path.parent)) < room:
+                raise OSError(f"its disk has {free / 1e9:.1f} GB free, and needs {room / 1e9:.1f} GB")
+            return StateCopy(path, SNAPSHOT_BLOCK_BYTES)
+
+        copy = await asyncio.to_thread(begin)
+        transfer = _Transfer(snapshot, ChunkRequests(Chunking(snapshot.size, SNAPSHOT_BLOCK_BYTES)), self._now())
+        transfer.dropped.update(self._wrong_senders.get(snapshot, ()))
+        self._transfer = transfer
+        try:
+            if await self._download(transfer, copy) and await self._is_intact(transfer, copy):
+                await asyncio.to_thread(copy.finish)
+                self._problem = ""
+                async with self._disk:
+                    self._files.add(snapshot)
+                if snapshot.stage == self._context.me.stage:
+                    self._shards.list_snapshots()
+            else:
+                await asyncio.to_thread(copy.discard)  # freeing gigabytes takes a while
+        finally:
+            self._transfer = None
+            copy.discard()
+
+    async def _download(self, transfer: _Transfer, copy: StateCopy) -> bool:
+        """Write chunks as they arrive from all providers. Return whether all have."""
+        snapshot = transfer.snapshot
+        requests = transfer.requests
+        while not requests.complete:
+            offering = self._keeper.spread.providers(snapshot)
+            if not offering or self._is_superseded(snapshot):
+                return False
+            if self._now() >= transfer.heard_at + PATIENCE_S:
+                transfer.dropped |= requests.outstanding
+                transfer.heard_at = self._now()
+            providers = [peer for peer in offering if peer not in transfer.dropped]
+            if not providers:
+                self._failed(snapshot)
+                return False
+            for peer in set(requests.providers).difference(providers):
+                requests.without(peer)
+            requests.providers = providers
+            load: dict[str, int] = {}
+            requests.owed(load)
+            for peer, chunk in requests.ask(providers, load, WINDOW):
+                self._send(peer, ChunkRequest(TransferKind.SNAPSHOT, snapshot.commit, chunk, snapshot.digest), ())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(transfer.heard_at + PATIENCE_S):
+                    await transfer.woken.wait()
+            transfer.woken.clear()
+            if arrived := transfer.arrived:
+                transfer.arrived = {}
+                await asyncio.to_thread(copy.write, arrived)
+                transfer.heard_at = self._now()
+                for chunk in arrived:
+                    requests.add(chunk)
+        return True
+
+    def _is_superseded(self, snapshot: KeptSnapshot) -> bool:
+        """A copy is finished although another keeper is chosen meanwhile. Otherwise churn could prevent all copies."""
+        if self._plan.load is not None:
+            return snapshot != self._plan.load
+        return snapshot.place < self._keeper.spread.safe or self._state.is_leaving or self._context.finished
+
+    async def _is_intact(self, transfer: _Transfer, copy: StateCopy) -> bool:
+        snapshot = transfer.snapshot
+        wrong = await asyncio.to_thread(copy.wrong_chunks, snapshot.digest)
+        if wrong:
+            senders = {transfer.senders[chunk] for chunk in wrong if chunk in transfer.senders}
+            self._wrong_senders.setdefault(snapshot, set()).update(senders)
+            name = self._folder_of(snapshot).path(*snapshot.place).name
+            self._report(CopyDamaged(name, tuple(sorted(map(self._context.name, senders)))))
+            self._failed(snapshot)
+        return not wrong
+
+    def _not_written(self, snapshot: KeptSnapshot, problem: str) -> None:
+        self._keeper.disk_failed(self._now())
+        if snapshot == self._plan.load:  # no other keeper can do that in its place
+            self._failed(snapshot)
+        if not self._problem:
+            self._report(SnapshotNotCopied(self._spec.name, snapshot.stage, problem))
+        self._problem = problem
+
+    def _failed(self, snapshot: KeptSnapshot) -> None:
+        self._failures[snapshot] += 1
+        if self._failures[snapshot] == MAX_FAILURES:
+            self._keeper.give_up(snapshot)
+
+    # Warnings
+
+    async def save_off_node(self) -> int | None:
+        """Snapshot the commit that the shards hold, and return it once another node has it. The caller sets a deadline.
+
+        Call it for a stage's last replica, after it has begun to leave. Returns None if the shards hold no commit, if
+        the disk refuses the snapshot, or if no other node can keep it.
+        """
+        context = self._context
+        while context.held.applying is not None:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+        stage = context.me.stage
+        commit = context.held.commit
+        place = (context.timeline_of(commit), commit)
+        self._replan()
+        if commit < 0 or not self._keeper.spread.has_keeper_beside(stage, self._spec.node):
+            return None
+        if place not in context.saved.snapshots:
+            self._shards.execute(effects.SaveSnapshot(*place))
+        while not self._keeper.spread.nodes_with(stage, place) - {self._spec.node}:
+            is_here = place in self._shards.saving or place in context.saved.snapshots
+            if not is_here or not self._keeper.spread.has_keeper_beside(stage, self._spec.node):
+                return None
+            await asyncio.sleep(LOOK_S)
+        return commit
