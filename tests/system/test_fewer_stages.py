@@ -41,6 +41,9 @@ def test_a_run_shrinks_from_three_stages_to_two_and_returns(tmp_path):
             assert "in 2 stages instead of 3" in run.text
             assert "in 2 stages instead of 3" in run.tessera("status", RUN)
 
+        # The driver is dead now, and the one that attaches has to know the way back.
+        with node_run(cluster, output, *settings) as run:
+            run.wait(lambda: run.events("DriverAttached"), "the new driver")
             cluster.add()
             run.trains_with(3)
             assert run.events("StagesRestored") == [{"stages": 3}]

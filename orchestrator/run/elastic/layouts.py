@@ -167,7 +167,8 @@ class Layouts:
         if isinstance(found, Size):
             self._obstacle = ""
             return found
-        if found and found != self._obstacle and self.rule.waited_s(now) >= TELL_AFTER_S:
+        has_just_failed = self.rule.size.stages < self._fewest_stages
+        if found and found != self._obstacle and (has_just_failed or self.rule.waited_s(now) >= TELL_AFTER_S):
             self._obstacle = found
             self._report(StagesKept(found))
         return None

@@ -29,7 +29,7 @@ from orchestrator.telemetry.page.charts import (
     samples,
     stacked_bars,
 )
-from orchestrator.telemetry.page.mesh_picture import mesh_picture
+from orchestrator.telemetry.page.mesh_picture import mesh_picture, of_newest_layout
 from orchestrator.telemetry.page.templating import render
 from orchestrator.telemetry.page.tiles import members_return, microbatches, tile_rows, trains
 from orchestrator.telemetry.page.timeline import (
@@ -261,10 +261,10 @@ def _mesh(report: Mapping[str, Any]) -> _Section:
     average = report["totals"]["averaging_bytes"] / trained if trained else 0
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
-    members = [
-        one | {"state": look_of(one["state"], members_return=members_return(report))[0]}
-        for one in report["participants"]
-    ]
+    current = of_newest_layout(report["participants"])
+    if len(current) < len(report["participants"]):  # the sums are of boundaries that have moved
+        mean = {}
+    members = [{**one, "state": look_of(one["state"], members_return=members_return(report))[0]} for one in current]
     picture = mesh_picture(members, speed, mean)
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))

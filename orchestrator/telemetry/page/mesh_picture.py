@@ -88,6 +88,15 @@ def mesh_picture(
     return render("mesh.html", bands=bands, width=width, height=bottom, NODE_W=NODE_W, NODE_H=NODE_H)
 
 
+def of_newest_layout(participants: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Leave out the participants of report.json whose stages the run no longer has, since it was cut anew."""
+    by_age = sorted(participants, key=lambda one: (one.get("state") == "active", one.get("first_seen", 0.0)))
+    newest = {one["stage"]: one for one in by_age}
+    last_stage = min((stage for stage, one in newest.items() if one["head"]), default=math.inf)
+    cut = {(stage, one["first_layer"], one["last_layer"]) for stage, one in newest.items() if stage <= last_stage}
+    return [one for one in participants if (one["stage"], one["first_layer"], one["last_layer"]) in cut]
+
+
 def _rows(stages: Stages) -> list[Sequence[int]]:
     """Stages in order, in as many rows as MAX_WIDTH asks for, of nearly equal length."""
     rows = 0

@@ -12,6 +12,7 @@ from orchestrator.telemetry.format.padding import padding_remark
 from orchestrator.telemetry.format.states import ABSENT, group_name
 from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
+from orchestrator.telemetry.page.mesh_picture import of_newest_layout
 
 MAX_TILES = 6
 """This many fit into one row."""
@@ -192,7 +193,7 @@ def _participants(report: Mapping[str, Any]) -> Tile | None:
     if not members:
         return None
     states = Counter(member["state"] for member in members)
-    stages = Counter(member["stage"] for member in members)
+    stages = Counter(member["stage"] for member in of_newest_layout(members))
     lost = "".join(f", {states[state]} {word}" for state, word in (("dead", "lost"), ("left", "left")) if states[state])
     if members_return(report) and (away := sum(member["state"] in ABSENT for member in members)):
         lost = f", {away} away"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,8 +14,10 @@ from orchestrator.config.inherited import plain_settings
 from orchestrator.config.loading import as_yaml, from_yaml
 from orchestrator.run.cluster.machines import Machine
 from orchestrator.run.elastic.holds import vacated
+from orchestrator.run.elastic.layouts import Layouts
 from orchestrator.run.elastic.smaller_layouts import fastest_smaller, full_layout, why_stages_are_fixed, with_stages
 from orchestrator.run.preparation.continued_config import _continued, load_for
+from orchestrator.telemetry.page.mesh_picture import of_newest_layout
 
 GIB = 1 << 30
 ON_GPUS = ["model.vocab_size=256", "ray.gpus_per_shard=1", "ray.cpus_per_shard=1", "layout.replicas=1"]
@@ -88,3 +92,35 @@ def test_room_that_is_given_back_never_counts_twice(gpus):
     room = empty.room_for(needs)
     assert vacated(empty.beside(needs, room), needs).room_for(needs) == 1
     assert vacated(empty, needs).room_for(needs) == room
+
+
+def test_a_smaller_layout_that_fails_before_its_first_step_is_not_tried_again():
+    config = config_of()
+    needs = ShardNeeds(1, 1.0, 1.0)
+    machines = [Machine("node", 8, 1, 8, 1, str(number)) for number in range(3)]
+    memory = SimpleNamespace(of=lambda now, nodes: dict.fromkeys(nodes, FreeMemory(100 * GIB, (80 * GIB,))))
+    events = []
+    layouts = Layouts(config, needs, memory, events.append)
+    layouts.note_room(0, machines[:2])
+    assert layouts.smaller_launch(0, machines[:2], config) is None
+    layouts.launching(100, layouts.smaller_launch(100, machines[:2], config))
+    assert layouts.give_up_untried()
+
+    assert layouts.smaller_launch(200, machines[:2], config) is None
+    assert layouts.remark.endswith("a launch with 2 stages has failed")
+    assert [type(event).__name__ for event in events] == ["FewerStages", "StagesKept"]
+    assert layouts.smaller_launch(300, machines, config).layout.stages == 3
+
+
+def test_the_report_draws_only_the_stages_that_the_run_has_now():
+    def launch(time, *cuts):
+        return [
+            {"stage": stage, "first_layer": first, "last_layer": last, "head": last == 4, "first_seen": time}
+            for stage, (first, last) in enumerate(itertools.pairwise(cuts))
+        ]
+
+    first = launch(0, 0, 1, 3, 4)
+    smaller = launch(1, 0, 2, 4)
+    last = launch(2, 0, 1, 3, 4)
+    assert of_newest_layout(first + smaller) == smaller
+    assert of_newest_layout(first + smaller + last) == first + last

@@ -19,6 +19,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.store_choice import with_store
+from orchestrator.run.elastic.smaller_layouts import with_stages
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.ray_job import DESCRIPTION
 from tests.checkpoint.support.small_checkpoint import save
@@ -140,3 +141,12 @@ def test_a_folder_that_the_user_names_is_continued_only_with_the_same_settings(t
     train(start(tmp_path, named), 7)
     assert start(tmp_path, named).checkpoint.resume == str(tmp_path / "kept")
     assert start(tmp_path, named, "optimizer.lr=0.1").checkpoint.resume == ""
+
+
+def test_the_same_command_continues_a_training_that_had_fewer_stages_in_its_own_layout(tmp_path: Path) -> None:
+    settings = ("layout.stages=4", "layout.max_model_share=1.0")
+    first = start(tmp_path, *settings)
+    train(with_stages(first, 2), 7)
+    again = start(tmp_path, *settings)
+    assert again.checkpoint.resume == again.checkpoint.url == first.checkpoint.url
+    assert again.layout == first.layout
