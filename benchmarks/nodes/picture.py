@@ -73,8 +73,10 @@ def _draw_trace(axes: Axes, name: str, run: Timeline) -> None:
     axes.set(xlim=(0, run.seconds), ylim=(0, possible[-1] * 1.06), xlabel="seconds", ylabel="steps done")
     axes.set_title(f"{run.goodput():.0%}  Tessera in {run.stages} stages, spot trace {name}", fontsize=11)
     nodes = axes.twinx()
-    nodes.stairs([span.nodes for span in spans], corners, fill=True, color="#000000", alpha=0.055)
-    nodes.set(ylim=(0, run.max_nodes * 1.06), yticks=range(run.max_nodes + 1), ylabel="nodes (shaded)")
+    nodes.stairs(
+        [span.nodes for span in spans], corners, baseline=run.max_nodes, fill=True, color="#000000", alpha=0.055
+    )
+    nodes.set(ylim=(0, run.max_nodes * 1.06), yticks=range(run.max_nodes + 1), ylabel="nodes (shaded: missing)")
     for shown in (axes, nodes):
         shown.spines["top"].set_visible(False)
 
