@@ -18,7 +18,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, patch
 
@@ -172,16 +171,6 @@ class _MetaCard(accelerators.Accelerator):
         return self._memory_bytes - GPU_CONTEXT, self._memory_bytes
 
 
-def _without_deepspeed(model: Any, optimizer: Any, **_: Any) -> tuple[Any, ...]:
-    """Stand in for `deepspeed.initialize` with bf16 and one rank: the optimizer gets fp32 master weights."""
-    groups = [group["params"] for group in optimizer.param_groups]
-    masters = [[torch.empty_like(parameter, dtype=torch.float32) for parameter in group] for group in groups]
-    zero = SimpleNamespace(
-        optimizer=optimizer, param_groups=optimizer.param_groups, fp16_groups=groups, fp32_groups=masters
-    )
-    return model, zero, None, None
-
-
 @contextmanager
 def _meta_card(memory_bytes: int, counter: _Counter) -> Iterator[None]:
     flash = torch.ops.aten._scaled_dot_product_flash_attention
@@ -192,7 +181,6 @@ def _meta_card(memory_bytes: int, counter: _Counter) -> Iterator[None]:
         ),
         (engines, "choose_device", lambda _: "meta"),
         (engines, "prepare_device", lambda *_: Device("card", "bf16")),
-        (engines, "import_deepspeed", lambda *_, **__: SimpleNamespace(initialize=_without_deepspeed)),
         (engines, "form_groups", lambda *_, **__: LocalRanks()),
         (NamedState, "load_parameters", MagicMock()),
         (accelerators, "CPU", _MetaCard(memory_bytes)),

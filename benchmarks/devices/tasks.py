@@ -31,7 +31,7 @@ def held_bytes(settings: RankSettings, rank: int) -> Round:
     def run() -> dict[str, Any]:
         batches.run()
         batches.update()
-        held: list[Any] = list(engine._engine.module.parameters())
+        held: list[Any] = list(engine._parameters.values())
         held += [one.ds_tensor for one in held if hasattr(one, "ds_tensor")]  # its part with ZeRO 3
         optimizer = getattr(engine._optimizer, "optimizer", engine._optimizer)
         held += [master for group in optimizer.param_groups for master in group["params"]]

@@ -7,6 +7,7 @@ several microbatches in flight; gradients would be wrong, in part without an err
 1. Forward passes call `engine.module`, and `torch.autograd.grad` gives the gradients to the accumulator.
 2. At a commit, `WeightUpdate` applies the average to the engine's master weights and optimizer state.
 
+A single rank without offload needs none of that, and has `MasterWeights` instead.
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
 Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
 `StagePairs` has what preference tuning adds.
@@ -53,8 +54,9 @@ from sharding.engine.named_state import EMA, Holding, NamedState, OwnedTensor, S
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.passes import Microbatch, StageInput, StagePasses, StepWork
-from sharding.engine.process_group import connect_groups, import_deepspeed, join_group
+from sharding.engine.process_group import connect_groups, import_deepspeed, join_group, keep_compiler_off
 from sharding.engine.rank_waits import wait_for_ranks
+from sharding.engine.single_rank import MasterWeights, needs_deepspeed
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
@@ -191,7 +193,9 @@ class StageEngine:
         # Only the built-in blocks have `Kernels`. Others are compiled as a whole on demand, and share loss and update.
         has_kernels = not (spec.model.generic or spec.model.block)
         compiles_blocks = local.compile is True and not has_kernels
-        deepspeed = import_deepspeed(self.device, compiles=compiles_blocks)
+        if not compiles_blocks:
+            keep_compiler_off()
+        deepspeed = import_deepspeed(self.device, compiles=compiles_blocks) if needs_deepspeed(local) else None
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device, spans_nodes=spec.spans_nodes)
         self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
@@ -234,15 +238,19 @@ class StageEngine:
         # 3. Give the parameters and the optimizer to DeepSpeed, and set up what updates and names their state.
         optimizer = build_optimizer(self._parameters.items(), spec.optimizer, spec.model)
         groups = groups_by_name(self._parameters, optimizer)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            config = deepspeed_config(local, compute_type)
-            mpu = ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None
-            if offloaded:
-                partition_on_host(deepspeed, stage, config, mpu, self.device)
-            self._engine, self._optimizer, _, _ = deepspeed.initialize(
-                model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
-            )
+        self._optimizer: Any
+        if deepspeed is None:
+            self._optimizer = MasterWeights(stage, optimizer, self.device, compute_type)
+        else:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                config = deepspeed_config(local, compute_type)
+                mpu = ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None
+                if offloaded:
+                    partition_on_host(deepspeed, stage, config, mpu, self.device)
+                self._engine, self._optimizer, _, _ = deepspeed.initialize(
+                    model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
+                )
         if local.zero_stage == 3:
             gather_groups(deepspeed, stage)
             drop_leaf_hooks(self._optimizer)

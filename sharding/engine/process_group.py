@@ -60,9 +60,14 @@ def keep_compiler_out_of_optimizers() -> None:
             function.__dict__.setdefault("__dynamo_disable", function)
 
 
+def keep_compiler_off() -> None:
+    """Call this before a stage that is not compiled as a whole, and its optimizers, are made."""
+    os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # decorators in DeepSpeed or a user's part would load it
+    keep_compiler_out_of_optimizers()
+
+
 def keep_compiler_out() -> None:
     """Call this before DeepSpeed's engine and optimizers are made."""
-    keep_compiler_out_of_optimizers()
     with mock.patch.object(torch, "compile", _as_it_is), contextlib.suppress(ImportError):
         importlib.import_module(COMPILES)
     vars(importlib.import_module("deepspeed.runtime.engine"))["is_deepcompile_supported"] = lambda: False
@@ -80,8 +85,8 @@ def import_deepspeed(device: str, *, compiles: bool = False) -> Any:
     """
     if device in ("cpu", "mps"):
         os.environ["DS_ACCELERATOR"] = device
-    if not compiles:  # the decorators of DeepSpeed's optimizers would load torch's compiler, 1.5 s of CPU time
-        os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
+    if not compiles:
+        keep_compiler_off()
     logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")

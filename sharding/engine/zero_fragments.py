@@ -14,6 +14,8 @@ from typing import Any
 
 from torch import Tensor
 
+from sharding.engine.single_rank import MasterWeights
+
 
 @dataclass(frozen=True)
 class Fragment:
@@ -45,7 +47,9 @@ def find_fragments(parameters: Mapping[str, Any], optimizer: Any) -> dict[str, F
         optimizer: the optimizer that DeepSpeed returned.
     """
     found: dict[str, Fragment | None]
-    if hasattr(optimizer, "fp32_partitioned_groups_flat"):
+    if isinstance(optimizer, MasterWeights):
+        found = {name: _whole(optimizer.masters[id(parameter)]) for name, parameter in parameters.items()}
+    elif hasattr(optimizer, "fp32_partitioned_groups_flat"):
         found = {name: _of_zero_3(parameter, optimizer) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "single_partition_of_fp32_groups"):
         masters = optimizer.single_partition_of_fp32_groups

@@ -97,7 +97,7 @@ def _loss_with_gradient(logits_RV: Tensor, index_R1: Tensor, ones_R1: Tensor, z_
 
 @cache
 def _compiled(formula: Callable[..., Any], backend: str) -> Callable[..., Any]:
-    with mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0"):  # `import_deepspeed` may have set it
+    with mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0"):  # `keep_compiler_off` may have set it
         mixes = backend == "inductor" and MIX_ORDER in importlib.import_module("torch._inductor").list_options()
         options: dict[str, Any] | None = {MIX_ORDER: False} if mixes else None
         return torch.compile(formula, backend=backend, fullgraph=True, dynamic=False, options=options)
