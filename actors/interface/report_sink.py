@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Protocol
 
 from actors.interface.status import Event, MeshStatus
 from actors.interface.tallies import Tally
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
+
+if TYPE_CHECKING:
+    from actors.interface.packed import Packed
 
 
 class ReportSink(Protocol):
@@ -47,3 +52,31 @@ class ReportSinkOpener(Protocol):
 
     def add_tallies(self, tallies: Sequence[Tally]) -> None:
         """Add serving records to those that the driver has written. Raises OSError."""
+
+
+@dataclass(frozen=True)
+class PackedOpener:
+    """Implements `ReportSinkOpener`. The report's 500 modules are imported only once a driver has died."""
+
+    packed: Packed[ReportSinkOpener]
+
+    @cached_property
+    def opener(self) -> ReportSinkOpener:
+        """The opener itself. The first use takes about a second, so it must not be in the event loop."""
+        return self.packed.unpack()
+
+    def __call__(self) -> ReportSink:
+        """Open the report and continue what is there."""
+        return self.opener()
+
+    def leave_events(self, events: Sequence[Event]) -> None:
+        """Leave events for the process that writes the report."""
+        self.opener.leave_events(events)
+
+    def written_decisions(self, after: int) -> Sequence[ProvenDecision]:
+        """Return the next decisions after a slot that this node has written without a driver. Raises OSError."""
+        return self.opener.written_decisions(after)
+
+    def add_tallies(self, tallies: Sequence[Tally]) -> None:
+        """Add serving records to those that the driver has written. Raises OSError."""
+        self.opener.add_tallies(tallies)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from sharding.local_config import LocalConfig
+if TYPE_CHECKING:
+    from sharding.local_config import LocalConfig
 
 MIN_CPUS = 0.001
 """Every shard needs at least this part of a CPU, so that no participant gets a machine which offers none."""

@@ -147,8 +147,8 @@ class ParticipantSpec(ParticipantSections):
     """Whether a driver replaces it when its node goes. It then needs a lease, and heeds warnings about that node."""
     node: str = ""
     """The id of its Ray node."""
-    likely_stage: int | None = None
-    """The stage that the run will probably give this newcomer. Its shards start while the run decides."""
+    is_newcomer: bool = False
+    """Whether its driver has added it to a run that trains already, and waits for its work."""
     direct: DirectAccess | None = None
     """Set by its process, if its shards have direct links."""
 
@@ -246,9 +246,17 @@ class ParticipantSpec(ParticipantSections):
             return f"{ascii_name(self.name)[:56]}-of{parts}"
         return ascii_name(self.name)
 
+    def for_shards(self) -> ParticipantSpec:
+        """Return this spec without the openers of corpus and report, whose hundreds of modules no shard needs."""
+        return replace(self, tokens=_no_tokens, sink=None)
+
     def serving(self, stage: int) -> ParticipantSpec:
         """Return this spec for the same participant after a move to another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
+
+
+def _no_tokens() -> None:
+    """Open no corpus."""
 
 
 def first_steering(sections: Sections, checkpoint: CheckpointConfig, steps: CodecSteps) -> Steering:

@@ -2,6 +2,8 @@
 
 The actor's methods are not async, and `ParticipantProcess` has its event loop in another thread. Otherwise this process
 could not handle SIGTERM: Ray ends the process of an actor with async methods at once.
+
+This module imports the protocols late. A newcomer starts its shards first, and a driver needs none of them.
 """
 
 from __future__ import annotations
@@ -17,19 +19,17 @@ import ray
 
 from actors.interface.errors import DiedAtStartError
 from actors.interface.node_loss import ASSUMED_NOTICE_S
-from actors.interface.site import OnSignal
-from actors.interface.spec import step_setup
-from actors.shards.actor_log import describe_stage, keep_logging
 from actors.shards.actor_signals import IdleWorker, unblock_signals
-from actors.shards.memory_fit import FreeMemory, free_memory
-from actors.steps.consensus.evidence import Pardon
-from actors.steps.consensus.membership_messages import ChangeOrder
-from actors.steps.recovery.deadlines import longest_stop_s
-from sharding.zero.heap import keep_heap
+from actors.shards.loading import without_collection
 
 if TYPE_CHECKING:
+    from actors.interface.packed import Packed
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
+    from actors.shards.memory_fit import FreeMemory
+    from actors.shards.shard_room import HeadStart
+    from actors.steps.consensus.evidence import Pardon
+    from actors.steps.consensus.membership_messages import ChangeOrder
     from actors.steps.consensus.proof import ProvenDecision
 
 MAX_CALLS = 64
@@ -53,18 +53,22 @@ class MeshActor:
     Ray restarts a killed actor without limit, and the new process comes back from the participant's folder by itself.
     """
 
-    def __init__(self, spec: ParticipantSpec) -> None:
-        # A driver imports this class only to call it, and needs none of the protocols' several hundred modules.
-        from actors.participant.own_store import with_own_store
-        from actors.participant.process import ParticipantProcess
+    def __init__(self, packed: Packed[ParticipantSpec], head_start: HeadStart | None = None) -> None:
+        room = None if head_start is None else head_start.begin()
+        with without_collection():
+            from actors.participant.own_store import with_own_store
+            from actors.participant.process import ParticipantProcess
+            from actors.shards.actor_log import keep_logging
+            from sharding.zero.heap import keep_heap
 
+            spec = packed.unpack()
         keep_heap(KEPT_HEAP)
         context = ray.get_runtime_context()
         me = context.current_actor
         self._spec = spec
         self._loop = asyncio.SelectorEventLoop()  # not uvloop, which Ray installs if it is there
         self._own_spec = with_own_store(spec, context.get_node_id())
-        self._process = ParticipantProcess(self._own_spec, lambda: ray.kill(me, no_restart=True))
+        self._process = ParticipantProcess(self._own_spec, lambda: ray.kill(me, no_restart=True), room=room)
         self._is_restarted = bool(context.was_current_actor_reconstructed)
         self._is_stopping = False
         self._listen_for_signals()
@@ -76,6 +80,8 @@ class MeshActor:
 
     def __repr__(self) -> str:
         """Ray's dashboard shows it, and reads it only once. The actor's log follows a change of stage."""
+        from actors.shards.actor_log import describe_stage
+
         stage = self._spec.stage
         place = f"began in {describe_stage(stage)}" if stage.assigned else "newcomer, whose stage is in its log"
         ranks = self._spec.local.world_size
@@ -140,6 +146,8 @@ class MeshActor:
 
     def free_memory(self) -> FreeMemory:
         """Return the free memory of this machine and its GPUs."""
+        from actors.shards.memory_fit import free_memory
+
         return free_memory()
 
     def memory_at_start(self) -> FreeMemory | None:
@@ -177,6 +185,10 @@ class MeshActor:
 
         Return the seconds that the last checkpoint may take.
         """
+        from actors.interface.site import OnSignal
+        from actors.interface.spec import step_setup
+        from actors.steps.recovery.deadlines import longest_stop_s
+
         if self._spec.site.on_signal is OnSignal.STOP_RUN:
             self.stop(reason)
         elif self._spec.site.is_awaited:

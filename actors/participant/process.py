@@ -48,7 +48,8 @@ from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDo
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
 from actors.shards.memory_fit import FreeMemory, free_memory, stage_capacity
-from actors.shards.ray_group import HeadStart, MakeGroup, RayShardGroup, ShardRoom
+from actors.shards.ray_group import RayShardGroup
+from actors.shards.shard_room import ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
 from actors.steps.consensus.contributors import MachineName
@@ -103,6 +104,7 @@ class ParticipantProcess:
         spec: the participant.
         end_process: called when the run has ended here, or this process cannot take part again.
         restart_process: ends this process so that another one takes its place, with what is on disk.
+        room: for its shards, if they have had a head start.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class ParticipantProcess:
         spec: ParticipantSpec,
         end_process: Callable[[], None],
         restart_process: Callable[[], None] = lambda: os._exit(1),
+        room: ShardRoom | None = None,
     ) -> None:
+        self._room = room
         self._folder = ParticipantFolder(spec)
         self._spec = dataclasses.replace(spec, folder=str(self._folder.path))
         self.traces = TraceFiles(self._spec.folder)
@@ -295,15 +299,12 @@ class ParticipantProcess:
             host = "127.0.0.1" if is_private else ray.util.get_node_ip_address()
             self._spec = replace(self._spec, direct=DirectAccess(host, endpoint.transport.peer_id))
         spec = self._spec
-        room = ShardRoom(spec.actor_name, spec.needs)
+        room = self._room or ShardRoom(spec.actor_name, spec.needs)
 
         def make_shards(served: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> RayShardGroup:
             rendezvous = self._folder.new_rendezvous() if served.local.world_size > 1 else ""
             return RayShardGroup(served, room, rendezvous, on_lost, number)
 
-        make: MakeGroup = make_shards
-        if spec.likely_stage is not None and not spec.model.is_pretrained:  # those shards need the weights' place
-            make = HeadStart(make_shards, spec.serving(spec.likely_stage))
         crypto = RunCrypto(identity, spec.run_id)
         self.memory_at_start = free_memory()
         capacity = stage_capacity(spec, self.memory_at_start)
@@ -312,7 +313,7 @@ class ParticipantProcess:
             endpoint,
             crypto,
             self._log,
-            make,
+            make_shards,
             broken=self._restart,
             capacity=capacity,
             machine=_machine_id(),

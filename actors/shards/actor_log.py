@@ -43,6 +43,11 @@ def describe_rank(rank: int, local: LocalConfig) -> str:
     return f"{text} (data {data_rank}, tensor {tensor_rank})"
 
 
+def describe_shard(stage: StageSpec, rank: int, local: LocalConfig) -> str:
+    """Return `stage 1, layer 4 + head, rank 0 of 1`."""
+    return f"{describe_stage(stage)}, {describe_rank(rank, local)}"
+
+
 def keep_logging(describe: Callable[[], str]) -> None:
     """Print what `describe` returns whenever it has changed. A thread asks it, so a step costs nothing."""
 

@@ -23,10 +23,16 @@ _SIGNAL = signal.SIGURG
 
 
 class IdleWorker:
-    """An actor makes one in its constructor, and calls `wake` whenever it gets work."""
+    """An actor makes one in its constructor, and calls `wake` whenever it gets work.
 
-    def __init__(self, nap_s: float = NAP_S) -> None:
+    Without `may_nap`, it stays awake until `allow_naps`.
+    """
+
+    def __init__(self, nap_s: float = NAP_S, *, may_nap: bool = True) -> None:
         self._nap_s = nap_s
+        self._may_nap = threading.Event()
+        if may_nap:
+            self._may_nap.set()
         self._has_work = threading.Event()
         self._has_work.set()
         if threading.current_thread() is threading.main_thread() and _is_ray_worker():
@@ -37,7 +43,12 @@ class IdleWorker:
         """End a nap at once, and allow none for `IDLE_S`. Any thread may call it."""
         self._has_work.set()
 
+    def allow_naps(self) -> None:
+        """Begin to nap after `IDLE_S` without work."""
+        self._may_nap.set()
+
     def _ask_for_naps(self) -> None:
+        self._may_nap.wait()
         while True:
             if self._has_work.is_set():
                 self._has_work.clear()

@@ -27,9 +27,12 @@ def huge_page_environment() -> dict[str, str]:
     return {HUGE_PAGES: "1"}
 
 
-def shard_runtime_env(spec: ParticipantSpec) -> dict[str, dict[str, str]] | None:
-    """Return Ray's runtime environment for a shard. One that compiles, serves or has a GPU loads torch differently."""
+def may_fork(spec: ParticipantSpec) -> bool:
+    """Whether a participant's shards can be forks. One that compiles, serves or has a GPU loads torch differently."""
+    return spec.trains and not spec.needs.gpus and spec.local.compile is not True
+
+
+def shard_runtime_env() -> dict[str, dict[str, str]] | None:
+    """Return Ray's runtime environment for a shard that asks for a fork; None if this node offers none."""
     name, _, value = os.environ.get(FORKS_SHARDS, "").partition("=")
-    if not name or spec.needs.gpus or spec.local.compile is True or not spec.trains:
-        return None
-    return {"env_vars": {name: value}}
+    return {"env_vars": {name: value}} if name else None

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import os
 import secrets
 import time
 from collections.abc import Callable
@@ -19,14 +18,12 @@ from typing import Any, cast
 
 import numpy as np
 import ray
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors.interface.errors import innermost_cause, reason
-from actors.interface.shard_needs import ShardNeeds
-from actors.interface.spec import NAMESPACE, ParticipantSpec
+from actors.interface.spec import ParticipantSpec
+from actors.shards.actor_log import describe_shard
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
 from actors.shards.extension import ShardCall
-from actors.shards.forking import shard_runtime_env
 from actors.shards.group import (
     Array,
     BuiltStage,
@@ -38,7 +35,7 @@ from actors.shards.group import (
 )
 from actors.shards.handover import Handover, Handovers, WrittenResult
 from actors.shards.operations import WRITES, Answer, Operation, combine
-from actors.shards.shard_actor import ShardActor
+from actors.shards.shard_room import ShardOptions, ShardRoom
 from actors.shards.shared_vectors import FP32, SharedVectors
 from actors.steps.shared.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParameters, LinkOperation
@@ -82,33 +79,6 @@ def _part_error(errors: list[BaseException | None]) -> PartFailedError | None:
     return PartFailedError(first.failure, first.can_go_on and are_in_step)
 
 
-class ShardRoom:
-    """A placement group with a bundle for each shard. The shards use it one after the other, if they have to restart.
-
-    It belongs to the process that makes it: Ray removes it with that process, however it ends. The next process of the
-    participant makes its own.
-
-    Args:
-        name: of the participant, for the Ray dashboard.
-        needs: of the shards.
-    """
-
-    def __init__(self, name: str, needs: ShardNeeds) -> None:
-        self.needs = needs
-        here = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
-        self._group = ray.util.placement_group(
-            needs.bundles(), "STRICT_PACK", name=f"{name}/{os.getpid()}", bundle_label_selector=[here] * needs.shards
-        )
-
-    def strategy(self, rank: int) -> PlacementGroupSchedulingStrategy:
-        """Return where to start a shard. Until the room is reserved, Ray delays its start."""
-        return PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=rank)
-
-    async def wait(self, seconds: float) -> bool:
-        """Return whether the room is reserved within this time."""
-        return bool(await asyncio.to_thread(self._group.wait, seconds))
-
-
 class RayShardGroup:
     """Implements `ShardGroup`. The actors run on the caller's machine; the caller owns them, so they die with it.
 
@@ -139,37 +109,25 @@ class RayShardGroup:
         self._order = asyncio.Lock()
         """A lock that is held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
-        self.on_lost = on_lost
+        self._on_lost = on_lost
         self._channels: dict[int, DirectChannel] = {}
         """Rank -> its direct channel. One without it gets Ray's calls."""
         self._link_channels: dict[int, DirectChannel] = {}
         """Rank -> the channel for the operations of its direct links."""
-        suffix = f".{number}" if number else ""
-        self._actors = [
-            cast(Any, ShardActor)
-            .options(
-                name=f"{spec.actor_name}/shard-{rank}{suffix}",
-                namespace=NAMESPACE,
-                num_gpus=spec.needs.gpus,
-                runtime_env=shard_runtime_env(spec),
-                scheduling_strategy=room.strategy(rank),
-            )
-            .remote(spec, rank, rendezvous)
-            for rank in range(spec.local.world_size)
-        ]
+        ranks = range(spec.local.world_size)
+        descriptions = [describe_shard(spec.stage, rank, spec.local) for rank in ranks]
+        self._actors = room.shards(ShardOptions.of(spec), number, descriptions)
+        self._serving = [self._actors[rank].serve.remote(spec.for_shards(), rank, rendezvous) for rank in ranks]
         self._watching: list[asyncio.Task[None]] = []
 
     @cached_property
     def _handovers(self) -> Handovers:
         return Handovers()
 
-    def load(self) -> None:
-        """Let the shards import torch in the background. An error shows in `build`."""
-        self._call_all("load")
-
     async def build(self) -> BuiltStage:
         """Build the stage on every device."""
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
+        await self._answers(self._serving)
         await self._open_channels("listen", self._channels)
         endpoint = None
         if self._spec.direct is not None:
@@ -362,7 +320,7 @@ class RayShardGroup:
             await self._actors[rank].watch.remote()
         except ray.exceptions.RayError:
             if not self._closed:
-                self.on_lost(self._lost(rank))
+                self._on_lost(self._lost(rank))
 
     def close(self) -> None:
         """Free the devices."""
@@ -377,29 +335,3 @@ class RayShardGroup:
         for actor in self._actors:
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
-
-
-# Starts a newcomer's shards before it knows its stage, since both take seconds.
-
-MakeGroup = Callable[[ParticipantSpec, Callable[[str], None], int], RayShardGroup]
-
-
-class HeadStart:
-    """Wraps `make`. Starts a group for `likely` at once, and hands it out first if that guess was right."""
-
-    def __init__(self, make: MakeGroup, likely: ParticipantSpec) -> None:
-        self._make = make
-        self._likely = likely
-        early = make(likely, lambda reason: None, 0)
-        early.load()
-        self._early: RayShardGroup | None = early
-
-    def __call__(self, served: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> RayShardGroup:
-        """Return a group for `served`."""
-        early, self._early = self._early, None
-        if early is not None:
-            if served == self._likely:
-                early.on_lost = on_lost
-                return early
-            early.close()
-        return self._make(served, on_lost, number + 1)  # Ray may still know the names of the early group

@@ -1,107 +1,29 @@
-"""One local device of a participant as a Ray actor: builds the stage engine, and paces its jobs.
+"""One local device of a participant as a Ray actor, whose process runs a `ShardProcess`.
 
-torch is imported in the actor's process only, so that a MeshActor can hold handles without it.
+This module imports next to nothing, so that a MeshActor can start its shards before it imports its own protocols.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import gc
-import importlib
-import os
-import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import ray
 
-from actors.keeping.driver_folder import register_driver_folders
-from actors.shards import direct_channel
-from actors.shards.actor_log import describe_rank, describe_stage, keep_logging
 from actors.shards.actor_signals import IdleWorker, unblock_signals
-from actors.shards.extension import ReadParameters, ShardCall, ShardExtension
-from actors.shards.forking import HUGE_PAGES
-from actors.shards.group import BuiltStage, JobResult, ShardTimes
-from actors.shards.memory_fit import linked_memory, most_in_flight, participant_memory
 from actors.shards.priority import lower_priority
-from actors.shards.recompute import cost_of
-from actors.shards.shard import Shard
-from actors.shards.shared_vectors import MappedVectors, SharedPart
-from actors.shards.stacks import offer_stacks
-from actors.shards.step_tracer import StepTracer
-from actors.steps.pipeline.schedules import schedule_of
-from actors.steps.shared.effects import ApplyUpdate, ExportGradient, InnerStep, Recompute
-from actors.steps.shared.events import GradientExported
-from actors.steps.shared.shard_jobs import JobKind
-from actors.transport.connections.address import is_loopback
-from checkpoint.format.slices import TensorSlice
-from checkpoint.storage.user_folders import user_folder
-from checkpoint.storage.written_paths import UnusableFolderError
-from sharding.devices import need_no_c_compiler
-from sharding.extensions import Hook, MissingExtensionError
-from sharding.local_config import LocalConfig
-from sharding.measurement.card_lists import follow_ray
-from sharding.measurement.stopwatch import Activity, Stopwatch
-from sharding.plan.holders import is_large_stage
-from sharding.plan.partition import stage_parameters
-from sharding.sections import Sections
-from sharding.zero.heap import keep_small_heap, return_freed_memory
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
+    import numpy as np
 
     from actors.interface.spec import ParticipantSpec
-    from actors.shards.direct.rank import DirectRank
+    from actors.shards.extension import ShardCall
+    from actors.shards.group import BuiltStage, JobResult
     from actors.shards.operations import Answer, Operation
-    from actors.steps.shared.effects import LinkOperation
+    from actors.shards.process import ShardProcess
+    from actors.shards.shared_vectors import SharedPart
     from actors.steps.shared.endpoints import Endpoint
-    from actors.steps.shared.events import ShardAnswer
     from actors.steps.shared.shard_jobs import Job
-    from sharding.engine.engine import EngineSpec
-
-ACTIVITIES = {
-    JobKind.FORWARD: Activity.FORWARD,
-    JobKind.EVALUATE: Activity.FORWARD,
-    JobKind.BACKWARD: Activity.BACKWARD,
-    JobKind.LOSS: Activity.BACKWARD,
-    JobKind.WEIGHTS: Activity.BACKWARD,
-}
-"""What the time of each kind of job counts for. The engine counts parts of it for other activities."""
-COMPILED_CODE = "TORCHINDUCTOR_CACHE_DIR"
-_PREPARE_PROCESS: Hook[Callable[[ParticipantSpec, LocalConfig], LocalConfig]] = Hook(
-    "actors", "shard_hooks", "prepare_process"
-)
-"""Called before torch is imported. Returns the settings with which the rank computes."""
-_EXTENSIONS: Hook[Callable[[ParticipantSpec, LocalConfig], ShardExtension | None]] = Hook(
-    "actors", "shard_hooks", "shard_extension"
-)
-"""Called when the stage is built. Returns None if the extension has no work for the shards in this run."""
-
-
-def _keep_compiled_code() -> None:
-    """torch's own cache is among the temporary files, which a reboot deletes. It remains if ours cannot be made."""
-    if COMPILED_CODE in os.environ:
-        return
-    with suppress(OSError, UnusableFolderError):
-        folder = user_folder("XDG_CACHE_HOME", ".cache") / "compiled"
-        folder.mkdir(parents=True, exist_ok=True)
-        os.environ[COMPILED_CODE] = str(folder)
-
-
-@contextmanager
-def _without_collection() -> Iterator[None]:
-    """Importing torch and DeepSpeed makes a million objects that stay. Collecting them takes a fifth of the time."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 @ray.remote(
@@ -111,271 +33,77 @@ def _without_collection() -> Iterator[None]:
     enable_task_events=False,  # or Ray records every microbatch, and sends that to its head
 )
 class ShardActor:
-    """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls."""
+    """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls.
 
-    def __init__(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
+    It learns its stage from `serve`, which comes before all other calls but `load`. See `ShardProcess` for those.
+    """
+
+    _process: ShardProcess
+
+    def __init__(self, description: str) -> None:
         lower_priority()
         unblock_signals()
-        follow_ray()
-        need_no_c_compiler()
-        self._spec = spec
-        self._rank = rank
-        self._rendezvous = rendezvous
-        offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
-        self._local = dataclasses.replace(spec.shard_local, offload_dir=offload_dir)
-        for prepare_process in _PREPARE_PROCESS.all():
-            self._local = prepare_process(spec, self._local)
-        self._engine: Any = None
-        self._extensions: list[ShardExtension] = []
-        self._shard: Any = None
-        self._direct: DirectRank | None = None
-        self._stopwatch = Stopwatch()
-        """The stopwatch of the engine, once there is one."""
-        self._slow = 1.0
-        self._slow_until = 0.0
-        self._vectors = MappedVectors()
-        self._code_buffers = MappedVectors()
-        self._idle = IdleWorker(nap_s=2.0)  # its work comes over a socket, and ends a nap at once
-        self._tracer = StepTracer(spec, rank)
-        self._step: int | None = None
-        """The step of its newest work, counted from 0."""
-        keep_logging(lambda: repr(self) if self._step is None else f"{self!r}, step {self._step + 1}")
+        self._description = description
+        # Its work comes over a socket, and ends a nap at once. Until it is built, it gets Ray's calls, which do not.
+        self._idle = IdleWorker(nap_s=2.0, may_nap=False)
 
     def __repr__(self) -> str:
-        """Ray's dashboard shows it. It stays true, since a participant that moves gets new shards."""
-        return f"{describe_stage(self._spec.stage)}, {describe_rank(self._rank, self._spec.local)}"
+        """Ray's dashboard shows it, and reads it only once."""
+        return self._description
 
     def load(self) -> None:
-        """Import what `build` needs, which takes seconds."""
-        if "torch" not in sys.modules:  # a fork has its huge pages already
-            os.environ.setdefault(HUGE_PAGES, "1")
-        if self._local.compile is True or (self._local.compile and self._local.device == "cuda"):
-            _keep_compiled_code()
-        with _without_collection():
-            importlib.import_module("sharding.engine.engine")
-            if self._spec.checkpoint.url:  # it takes seconds, in which the next checkpoint would overtake the first
-                importlib.import_module("torch.distributed.checkpoint")
+        """Import what any stage needs, which takes seconds."""
+        from actors.shards.loading import load_engine
+
+        load_engine()
+
+    def serve(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
+        """Become this rank of a participant's stage."""
+        from actors.shards.actor_log import keep_logging
+        from actors.shards.process import ShardProcess
+
+        self._process = ShardProcess(spec, rank, rendezvous, self._idle)
+        keep_logging(self._process.describe)
+
+    def listen(self) -> str:
+        """Take the calls without a concurrency group over a socket from now on."""
+        return self._process.listen()
+
+    def listen_beside(self) -> str:
+        """Take the operations of the direct links over a socket of their own."""
+        return self._process.listen_beside()
 
     def build(self, endpoint: Endpoint | None = None) -> BuiltStage:
-        """Build the stage; return what this rank holds. `endpoint` has the id and the secret for direct links."""
-        self.load()
-        with _without_collection(), self._explaining_memory():
-            return self._build(endpoint)
-
-    def _build(self, endpoint: Endpoint | None) -> BuiltStage:
-        from actors.shards.direct.start import prepare_backends, start_links
-        from sharding.engine.engine import EngineSpec, StageEngine
-
-        spec = self._spec
-        spans_nodes = spec.direct is not None and not is_loopback(spec.direct.host)
-        gloo_interfaces = prepare_backends(spec.direct.host) if spec.direct else ""
-        if spec.checkpoint.copies:
-            register_driver_folders()
-        sections = Sections.taken_from(spec, local=self._local)
-        settings = EngineSpec(
-            **sections,
-            stage=spec.stage,
-            rank=self._rank,
-            rendezvous=self._rendezvous,
-            codec_steps=spec.codec_steps,
-            first_step=spec.checkpoint.first_commit,
-            first_sample=spec.checkpoint.first_sample,
-            is_holder=spec.is_holder,
-            in_flight=most_in_flight(spec),
-            needed_memory=participant_memory(dataclasses.replace(spec, local=self._local))
-            if spec.local.data_parallel > 1
-            else None,
-            memory_share=(spec.needs.gpus or 1.0) * spec.needs.memory_share,
-            reserved_bytes=linked_memory(spec, spec.stage, uses_nccl=spec.needs.gpus >= 1) if spec.direct else 0,
-            spans_nodes=spans_nodes,
-        )
-        made = (make(spec, self._local) for make in _EXTENSIONS.all())
-        self._extensions = [extension for extension in made if extension is not None]
-        engine = self._engine = StageEngine(settings) if spec.trains else self._extensions_engine(settings)
-        for extension in self._extensions:
-            extension.attach(engine)
-        keep_small_heap(stage_parameters(spec.model, spec.stage))
-        if spec.is_holder and is_large_stage(spec, spec.stage):
-            return_freed_memory()
-        why_no_endpoint = ""
-        if endpoint is not None:
-            try:
-                self._direct = direct = start_links(spec, self._rank, engine, endpoint, gloo_interfaces)
-            except OSError as error:
-                why_no_endpoint = f"its shards cannot listen: {error.strerror or error}"
-                endpoint = None
-            else:
-                endpoint = dataclasses.replace(
-                    endpoint, addresses=(direct.address,), device=engine.device, split=direct.split
-                )
-        self._shard = Shard(spec, self._rank, engine, self._direct)
-        self._stopwatch = engine.stopwatch
-        state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
-        length = engine.gradient_length
-        hash_ = self._shard.hash_of_new_state() if spec.trains else engine.parameter_hash()
-        peak = engine.peak_flops()
-        built = BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
-        slower_way = getattr(engine, "slower_way", "")
-        built = dataclasses.replace(built, stack_files=offer_stacks(spec.folder, self._rank))
-        return dataclasses.replace(built, slower_way=slower_way, endpoint=endpoint, why_no_endpoint=why_no_endpoint)
-
-    def _extensions_engine(self, settings: EngineSpec) -> Any:
-        for extension in self._extensions:
-            if (engine := extension.make_engine(settings)) is not None:
-                return engine
-        raise MissingExtensionError.needed_by("A run that does not train")
-
-    def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
-        from sharding.engine.device_choice import explaining_memory
-
-        return explaining_memory(self._local, in_pass=in_pass, serves=not self._spec.trains)
+        """Build the stage; return what this rank holds."""
+        return self._process.build(endpoint)
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
-        self._idle.wake()
-        self._step = job.step
-        with self._tracer.during(job.step, f"{job.kind}, microbatch {job.index}"):
-            return self._run(job, tensors)
-
-    def _run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
-        began = time.perf_counter()
-        codec_s = self._stopwatch.seconds[Activity.CODEC]
-        with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
-            out, loss = self._shard.compute(job, tensors)
-        with self._stopwatch.during(ACTIVITIES[job.kind]):
-            self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
-        size, turn = self._shard.received
-        seconds = time.perf_counter() - began
-        shard = self._shard
-        logit = shard.take_attention_logit()
-        compilation = getattr(self._engine, "compilation", None)
-        notice = "" if compilation is None else compilation.take_notice()
-        return JobResult(
-            out,
-            loss,
-            seconds,
-            self._times(),
-            size,
-            turn,
-            shard.tally,
-            shard.not_finite,
-            logit,
-            shard.take_sums(),
-            notice,
-            shard.errors.failure,
-            shard.origin,
-        )
+        return self._process.run(job, tensors)
 
     def call(self, call: ShardCall) -> Any:
-        """Let the extension to which this work belongs carry it out, and return its answer."""
-        self._idle.wake()
-        if isinstance(call, ReadParameters):
-            with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-                return self._shard.read_parameters(call)
-        began = time.perf_counter()
-        (owner,) = (extension for extension in self._extensions if isinstance(call, extension.calls))
-        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            answer = owner.execute(call)
-            if tokens := call.tokens:
-                self._wait(tokens * schedule_of(self._spec.train).cost(JobKind.FORWARD), began)
-        return answer
-
-    def listen(self) -> str:
-        """Take the calls without a concurrency group over a socket from now on; see `direct_channel.listen`."""
-        return direct_channel.listen(self, overlaps=self._spec.trains)
-
-    def listen_beside(self) -> str:
-        """Take the calls of `link` over a socket of their own, so that they wait for no pass."""
-        return direct_channel.listen(self, overlaps=False)
-
-    def link(self, operation: LinkOperation) -> Future[ShardAnswer] | None:
-        """Begin an operation of the direct links."""
-        assert self._direct is not None
-        return self._direct.handle(operation)
-
-    def _times(self) -> ShardTimes:
-        seconds = {str(activity): seconds for activity, seconds in self._stopwatch.seconds.items()}
-        return ShardTimes(**seconds, peak_memory=self._engine.peak_memory())
-
-    def _pace(self, job: Job, began: float) -> None:
-        """Wait as long as the emulated device, the owner's share or an injected fault requires. Codecs take their own
-        time."""
-        train = self._spec.train
-        self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
-
-    def _wait(self, tokens: float, began: float) -> None:
-        """Slow down as `_pace` does, after as much work as a forward and backward pass of this many tokens."""
-        if (pace := self._spec.emulate.tokens_per_s) > 0:
-            time.sleep(max(0.0, tokens / pace - (time.perf_counter() - began)))
-        if (share := self._spec.limits.compute_share) < 1:
-            time.sleep((1 / share - 1) * (time.perf_counter() - began))
-        if time.monotonic() < self._slow_until:
-            time.sleep((self._slow - 1) * (time.perf_counter() - began))
+        """Carry out an extension's work."""
+        return self._process.call(call)
 
     def execute(self, operation: Operation, part: SharedPart | None = None, room: SharedPart | None = None) -> Answer:
-        """Carry out an operation in its turn; see `Shard.execute`.
-
-        part: takes the gradient or has the average, in the place of the answer's or the operation's own.
-        room: takes the rounded gradient in the same way.
-        """
-        self._idle.wake()
-        if isinstance(operation, Recompute):
-            return self._recompute(operation)
-        with self._as_part_of_step(operation), self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            if part is None:
-                if isinstance(operation, ExportGradient):
-                    self._vectors.keep_only()
-                answer: Answer = self._shard.execute(operation)
-            elif isinstance(operation, ApplyUpdate):
-                answer = self._shard.execute(dataclasses.replace(operation, average=self._vectors.open(part)))
-            else:
-                answer = self._export(cast(ExportGradient, operation), part, room)
-        self._idle.wake()  # however long that took, a Ray call of `hashed` or `finish` may follow
-        return answer
-
-    def _as_part_of_step(self, operation: Operation) -> AbstractContextManager[None]:
-        """Note the step to which an operation belongs, if it has one."""
-        if not isinstance(operation, ExportGradient | InnerStep | ApplyUpdate):
-            return nullcontext()
-        self._step = operation.step
-        is_update = not isinstance(operation, ExportGradient)
-        return self._tracer.during(operation.step, "update" if is_update else "export gradient", ends_step=is_update)
-
-    def _export(self, request: ExportGradient, part: SharedPart, room: SharedPart | None) -> GradientExported:
-        """The answer's arrays are empty, since the control process has their memory."""
-        codes = None
-        if room is not None and request.rounding is not None:
-            codes = self._code_buffers.open(room).view(np.uint8)[: request.rounding.size]
-        exported: GradientExported = self._shard.execute(request, self._vectors.open(part), codes)
-        rounded = None if exported.rounded is None else np.empty(0, np.uint8)
-        return dataclasses.replace(exported, values=np.empty(0, np.float32), rounded=rounded)
-
-    def _recompute(self, request: Recompute) -> Answer:
-        began = time.perf_counter()
-        train = self._spec.train
-        with self._explaining_memory(in_pass=True), self._stopwatch.during(Activity.OTHER):
-            answer: Answer = self._shard.execute(request)
-        with self._stopwatch.during(Activity.OTHER):
-            self._wait(train.microbatch_size * train.seq_len * cost_of(request), began)
-        return answer
+        """Carry out an operation in its turn."""
+        return self._process.execute(operation, part, room)
 
     @ray.method(concurrency_group="hash")
     def hashed(self, operation: Operation) -> Answer:
         """Wait for the hash that `execute` has begun. Slow writes must not delay it."""
-        answer: Answer = self._shard.finish(operation)
-        return answer
+        return self._process.finish(operation)
 
     @ray.method(concurrency_group="save")
     def finish(self, operation: Operation) -> Answer:
         """Write what `execute` has begun, beside later operations."""
-        answer: Answer = self._shard.finish(operation)
-        return answer
+        return self._process.finish(operation)
 
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
-        self._slow = factor
-        self._slow_until = time.monotonic() + seconds
+        if hasattr(self, "_process"):  # this call may overtake `serve`
+            self._process.slow_down(factor, seconds)
 
     @ray.method(concurrency_group="watch")
     def watch(self) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
-
 import numpy as np
 import torch
 
-from actors.shards.shard_actor import ShardActor
+from actors.shards.actor_signals import IdleWorker
+from actors.shards.process import ShardProcess
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from benchmarks.devices.activations import encoded, random_activation
 from benchmarks.devices.rank_settings import RankSettings
@@ -30,8 +29,7 @@ class ShardCalls:
         given += [f"local.threads={settings.local.threads}", f"local.device={settings.local.device}"]
         config = load(None, given, stored=[{"model": model}])
         spec = initial_specs(config)[settings.stages // 2]
-        actor = cast(Any, ShardActor).__ray_metadata__.modified_class
-        self._shard = actor(spec, 0, "")
+        self._shard = ShardProcess(spec, 0, "", IdleWorker())
         self._shard.build()
         self.device = settings.local.device
         self._x = encoded(random_activation(settings), settings)

@@ -15,7 +15,6 @@ from unittest.mock import patch
 
 import ray
 
-from actors.interface.spec import ParticipantSpec
 from actors.participant import mesh_actor
 from benchmarks.devices.late_loop import LATE_S
 
@@ -50,9 +49,9 @@ def _write(file: Path, **figures: float) -> None:
 class WatchedMeshActor(cast(Any, mesh_actor.MeshActor).__ray_metadata__.modified_class):  # type: ignore[misc]
     """A MeshActor that watches its event loop."""
 
-    def __init__(self, spec: ParticipantSpec) -> None:
-        super().__init__(spec)
-        file = Path(cast(Any, spec.sink).folder) / f"{spec.name}.late.json"
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        file = Path(self._spec.sink.opener.folder) / f"{self._spec.name}.late.json"
         asyncio.run_coroutine_threadsafe(watch(file), self._loop)
 
 

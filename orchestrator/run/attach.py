@@ -14,6 +14,7 @@ from pathlib import Path
 
 import ray
 
+from actors.interface.report_sink import PackedOpener
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.control.run_connection import RunConnection
@@ -73,7 +74,8 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
         specs = answers_in_time([actor.spec.remote() for actor in own.values()], ANSWER_S)
         if not specs:
             raise _refusal(note, "none of its participants answers. Try again in a minute")
-        opener = specs[0].sink
+        sink = specs[0].sink
+        opener = sink.opener if isinstance(sink, PackedOpener) else sink
         assert isinstance(opener, ReportOpener), "the launcher gives one to every participant"
         try:
             genesis = Ledger(Path(opener.folder)).genesis

@@ -213,12 +213,14 @@ def reserve(
 
 
 @contextlib.contextmanager
-def reserved_on(nodes: Sequence[str], needs: Sequence[ShardNeeds], timeout_s: float = CHOSEN_NODE_S) -> Iterator[None]:
-    """Reserve room for participants on these nodes until the block ends. Raises NoRoomError."""
+def reserved_on(
+    nodes: Sequence[str], needs: Sequence[ShardNeeds], timeout_s: float = CHOSEN_NODE_S
+) -> Iterator[list[PlacementGroup]]:
+    """Reserve room for participants on these nodes until the block ends; yield their groups. Raises NoRoomError."""
     groups = [reserve(one, {NODE_ID: node}) for node, one in zip(nodes, needs, strict=True)]
     try:
         _wait(groups, needs, timeout_s, lambda text: None)
-        yield
+        yield groups
     finally:
         _remove(groups)
 

@@ -6,8 +6,7 @@ import contextlib
 import itertools
 import queue
 import threading
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -46,8 +45,6 @@ class Newcomers:
         self._numbers = itertools.count(1)
         self._under_way: dict[Start, list[str]] = {}
         """Each start, with the names of its participants."""
-        self._stages: dict[str, int] = {}
-        """The stage that each participant has, or will probably get."""
         self._news: queue.SimpleQueue[tuple[RunEvent, str]] = queue.SimpleQueue()
         self._lock = threading.Lock()
         """Held while an actor is created, so that none is created after `close`."""
@@ -63,17 +60,6 @@ class Newcomers:
         while not self._news.empty():
             yield self._news.get()
 
-    def note_stages(self, stages: Mapping[str, int]) -> None:
-        """Take the stage of each living participant; -1 for one that has none yet."""
-        names = {*stages, *itertools.chain(*self.under_way.values())}
-        known = self._stages | {name: stage for name, stage in stages.items() if stage >= 0}
-        self._stages = {name: stage for name, stage in known.items() if name in names}
-
-    def _likely_stage(self, name: str, wish: int) -> int:
-        sizes = Counter(self._stages.values())
-        self._stages[name] = wish if wish >= 0 else min(range(self._config.layout.stages), key=sizes.__getitem__)
-        return self._stages[name]
-
     def start(self, start: Start, node_name: str, taken: Collection[str], guides: list[LaunchedParticipant]) -> None:
         """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`."""
         specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
@@ -85,7 +71,7 @@ class Newcomers:
                 spare=place >= start.workers,
                 is_supervised=True,
                 node=start.node,
-                likely_stage=self._likely_stage(spec.name, wishes.get(place, -1)),
+                is_newcomer=True,
                 mesh=replace(spec.mesh, stage=wishes.get(place, spec.mesh.stage)),
             )
             for place, spec in enumerate(unused)
@@ -94,9 +80,12 @@ class Newcomers:
 
         def run() -> None:
             # Without room, another job was faster. The next look at the cluster shows that.
-            with contextlib.suppress(NoRoomError), reserved_on([start.node] * len(chosen), [s.needs for s in chosen]):
+            needs = [spec.needs for spec in chosen]
+            with contextlib.suppress(NoRoomError), reserved_on([start.node] * len(chosen), needs) as reservations:
                 with self._lock:
-                    created = [] if self._is_closed else list(map(create_participant, chosen))
+                    created = (
+                        [] if self._is_closed else list(map(create_participant, chosen, reservations, strict=True))
+                    )
                     self._started.extend(created)
                 with ThreadPoolExecutor(len(chosen)) as pool:
                     for newcomer in created:

@@ -49,7 +49,7 @@ from orchestrator.run.elastic.observation import (
     Start,
     StopForRestart,
 )
-from orchestrator.run.elastic.recovery import ENDED, Recovery
+from orchestrator.run.elastic.recovery import Recovery
 from orchestrator.run.elastic.restart import fitted, with_room_seen
 from orchestrator.run.elastic.smaller_layouts import full_layout, why_stages_are_fixed
 from orchestrator.run.ending.errors import (
@@ -68,7 +68,7 @@ from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 0.5
-"""The time between two looks at Ray's nodes."""
+"""The time between two looks at Ray's nodes. A run that lacks room looks after each round of polls."""
 SETTLING_INTERVAL_S = 0.1
 """The same while the room of participants that have ended passes to the driver, or from the driver to new ones."""
 RELEASE_S = 2.0
@@ -198,7 +198,7 @@ class Supervisor:
         now = time.monotonic()
         if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
             return False  # after attaching, nothing is known of them yet
-        is_new_look = now - self._looked_at >= NODES_INTERVAL_S
+        is_new_look = self._growth.lacking > 0 or now - self._looked_at >= NODES_INTERVAL_S
         if is_new_look:
             self._take_machines(self._head.machines(may_be_old=bool(self._looked_at)))
             self._looked_at = now
@@ -214,8 +214,6 @@ class Supervisor:
             self._carry_out(action, polled)
         self._review_layout(now, seen)
         if self._recovery.may_grow and not self._recovery.why_restarting:
-            living = [one for one in seen.participants if one.node in seen.nodes and one.phase not in ENDED]
-            self._newcomers.note_stages({one.name: one.stage for one in living if not is_absent(one)})
             for action in self._growth.handle(now, seen, self._newcomers.under_way):
                 self._carry_out(action, polled)
             self._demand.set(self._lacking_room(seen), seen.nodes)

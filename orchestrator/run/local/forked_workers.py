@@ -23,7 +23,7 @@ from sharding.measurement.nvidia import find_driver
 
 CONTROL_MODULES = (
     *("ray._private.workers.default_worker", "ray.dag", "ray.experimental.channel", "ray.util.metrics"),
-    *("actors.participant.mesh_actor", "actors.participant.process", "actors.shards.shard_actor"),
+    *("actors.participant.mesh_actor", "actors.participant.process", "actors.shards.process"),
     *("orchestrator.run.participants.report", "orchestrator.data.samples.source"),  # a participant's spec names them
 )
 SHARD_MODULES = ("sharding.engine.engine", "torch.distributed.checkpoint")

@@ -14,15 +14,19 @@ from typing import Any, cast
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayActorError
 from ray.util import list_named_actors
+from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
+from actors.interface.packed import Packed
+from actors.interface.report_sink import PackedOpener
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
 from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.run_events.base import RunEvent
+from actors.shards.shard_room import HeadStart, ShardOptions
 from actors.transport.security.identity import Owner
 from orchestrator.artifacts.trustee.sealed_run import announce
 from orchestrator.config.extension import involves_others, kind_of_run
@@ -257,13 +261,19 @@ def _with_faults(config: RunConfig, report: ReportOpener, spec: ParticipantSpec)
     return dataclasses.replace(spec, faults=faults, faults_folder=str(fault_folder(report.folder)), places=places)
 
 
-def create_participant(spec: ParticipantSpec) -> LaunchedParticipant:
-    """Create the participant's MeshActor. Ray restarts it on its node only: there are its key and its state."""
+def create_participant(spec: ParticipantSpec, reservation: PlacementGroup | None = None) -> LaunchedParticipant:
+    """Create the participant's MeshActor. Ray restarts it on its node only: there are its key and its state.
+
+    With the `reservation` of its room, it takes that over and starts its shards at once.
+    """
+    head_start = None if reservation is None else HeadStart(ShardOptions.of(spec), spec.needs, reservation)
+    sink = None if spec.sink is None else PackedOpener(Packed.of(spec.sink))
+    packed = Packed.of(dataclasses.replace(spec, sink=sink))
     strategy = NodeAffinitySchedulingStrategy(spec.node, soft=False)
     options = cast(Any, MeshActor).options(
         name=spec.actor_name, namespace=NAMESPACE, lifetime="detached", scheduling_strategy=strategy
     )
-    return LaunchedParticipant(spec, options.remote(spec))
+    return LaunchedParticipant(spec, options.remote(packed, head_start))
 
 
 def _new_owner(config: RunConfig) -> Owner:

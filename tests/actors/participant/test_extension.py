@@ -16,7 +16,7 @@ from tests.shape.modules import ROOT
 
 PLAIN_RUN = """
 import sys
-import actors.participant.process, actors.shards.shard_actor
+import actors.participant.process, actors.shards.process
 from actors.shards.memory_fit import participant_memory
 from tests.worlds.runtime.world import RuntimeWorld
 from tests.integration.helpers import committed, spec

@@ -17,9 +17,9 @@ import numpy as np
 import pytest
 import ray
 
-from actors.interface.spec import ParticipantSpec
-from actors.shards import ray_group, shard, shard_actor
+from actors.shards import actor_log, process, ray_group, shard
 from actors.shards.group import BuiltStage, JobResult, ShardFailedError, ShardLostError, ShardTimes
+from actors.shards.process import ShardProcess
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard import Shard
 from actors.shards.shard_actor import ShardActor
@@ -48,13 +48,8 @@ class UnconnectedEngine(NumpyEngine):
         return 0
 
 
-class LocalShard(ShardClass):  # type: ignore[misc]
-    """A ShardActor with the simulation's engine."""
-
-    def __init__(self, *arguments: Any) -> None:
-        # That thread lives as long as its process, and would print into the output of later tests.
-        with mock.patch.object(shard_actor, "keep_logging"):
-            super().__init__(*arguments)
+class LocalShard(ShardProcess):
+    """A shard with the simulation's engine."""
 
     def _build(self, endpoint) -> BuiltStage:
         engine = self._engine = UnconnectedEngine(self._spec, 0)
@@ -102,12 +97,16 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
     """Makes a group of two data parallel ranks of the last of two stages, each of one or more tensor parallel ranks."""
     handles: list[Handle] = []
 
-    def remote(spec: ParticipantSpec, rank: int, rendezvous: str) -> Handle:
-        handles.append(Handle(LocalShard(spec, rank, rendezvous)))
-        return handles[-1]
+    def shards(options, number, descriptions) -> list[Handle]:
+        started = [Handle(ShardClass(description)) for description in descriptions]
+        handles.extend(started)
+        return started
 
-    monkeypatch.setattr(ray_group, "ShardActor", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=remote)))
-    room: Any = SimpleNamespace(strategy=lambda rank: None)
+    monkeypatch.setattr(process, "ShardProcess", LocalShard)
+    monkeypatch.setattr(process, "load_engine", lambda: None)
+    # That thread lives as long as its process, and would print into the output of later tests.
+    monkeypatch.setattr(actor_log, "keep_logging", lambda describe: None)
+    room: Any = SimpleNamespace(shards=shards)
     monkeypatch.setattr(ray, "kill", lambda actor, no_restart: None)
     made = base_spec(2, 1, microbatch_size=4)
     spec = dataclasses.replace(
@@ -259,9 +258,9 @@ def test_what_follows_an_update_waits_until_a_fetched_average_is_copied(
         await asyncio.sleep(0)
         asyncio.get_running_loop().call_soon(copied.set)  # the event loop runs meanwhile
         await asyncio.gather(*running)
-        assert [handle.actor._engine.commit for handle in handles] == [1, 1]
+        assert [handle.actor._process._engine.commit for handle in handles] == [1, 1]
         assert await shards.submit(effects.LoadSnapshot(0, 1)) == events.StateRestored(
-            1, handles[0].actor._engine.parameter_hash()
+            1, handles[0].actor._process._engine.parameter_hash()
         ), "it is of the state after the update"
         shards.close()
 
