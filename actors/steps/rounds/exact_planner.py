@@ -5,6 +5,8 @@ a new plan. Two rules shape the routes. A microbatch that is still under way kee
 passes through its *holders*, the replicas that have or may have counted it: a replica adds a microbatch only once,
 whereas two that both count it cost one of them all its work.
 
+A worker that joins within a step gets a share of the microbatches that still wait at their origins.
+
 *Repeats* are the microbatches of a round's earlier local steps that were lost with a member.
 """
 
@@ -38,6 +40,8 @@ FEW_REPEATS = 16
 are twice as long."""
 STRAGGLER_SPEED = 0.25
 """A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
+PLAN_DELAY_S = 0.1
+"""The time that is allowed for an origin's report and the next plan together, within a cluster."""
 
 
 @dataclass(frozen=True)
@@ -378,6 +382,8 @@ class Planner(RoundPlanner):
             and avoided.isdisjoint(route.replicas)
             and self._continues(key, route, able, choice.unreachable)
         }
+        queued = self._queued_behind(kept) if self._shares_with_newcomers(workers, left) else set()
+        kept = {key: route for key, route in kept.items() if key not in queued}
         for route in kept.values():
             choice.take(route.origin, route.replicas)
 
@@ -388,8 +394,38 @@ class Planner(RoundPlanner):
         if left.are_repeats:
             chosen = self._shared_routes(place, choice, new)
         else:
-            chosen = {key: PlannedRoute(place, *choice.choose(key[1], self._holders(key))) for key in new}
+            nobody = ("",) * context.setup.stages
+            holders = {key: nobody if key in queued else self._holders(key) for key in new}
+            chosen = {key: PlannedRoute(place, *choice.choose(key[1], holders[key])) for key in new}
         return {key: kept[key] if key in kept else chosen[key] for key in keys}
+
+    def _shares_with_newcomers(self, workers: list[str], left: RemainingWork) -> bool:
+        """Whether a worker has come since the last plan, and gets a share of the step under way.
+
+        That needs a cluster's fast network, on which the leader knows how far each origin is.
+        """
+        context = self._context
+        is_plain_step = not (self.round.is_local or left.are_repeats or self._member_reports.resets)
+        is_up_to_date = context.setup.is_supervised and not context.mesh.rules.report_delay
+        return is_plain_step and is_up_to_date and not context.plan.workers.issuperset(workers)
+
+    def _queued_behind(self, routes: Mapping[Key, PlannedRoute]) -> set[Key]:
+        """Return the training microbatches that their origins will not have started when the next plan reaches them.
+
+        An origin starts them in their order, and has `max_in_flight` under way. Should it be ahead after all, a
+        microbatch is counted twice, and `reset_double_counts` repairs that.
+        """
+        context = self._context
+        setup = context.setup
+        ahead = Counter[str]()
+        queued = set()
+        for key, route in routes.items():
+            done_meanwhile = int(PLAN_DELAY_S * context.speeds.of(route.origin) / setup.tokens_per_microbatch)
+            has_begun = ahead[route.origin] < setup.max_in_flight + done_meanwhile
+            ahead[route.origin] += 1
+            if key[0] is Purpose.TRAIN and not has_begun and not any(self._member_reports.counted.holders(key[1])):
+                queued.add(key)
+        return queued
 
     def _choose_origins(self, workers: list[str]) -> list[str]:
         """Return the workers that may be origins.
