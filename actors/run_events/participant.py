@@ -135,10 +135,10 @@ class CorpusDiffers(RunEvent):
 
 @event("data", Severity.INFO)
 class CorpusReadable(RunEvent):
-    """The corpus's store works again."""
+    """The corpus has been opened late, or its store works again."""
 
     participant: str
-    template = "{participant} can read the corpus again"
+    template = "{participant} can read the corpus now"
 
 
 @event("data", Severity.INFO)

@@ -136,7 +136,8 @@ class ShardSupervisor:
         self._steering = spec.steering
         self._reader: TokenReader | None = None
         """The reader for a corpus whose reads may wait."""
-        self._data_ok = self._opened = False
+        self._data_ok = False
+        self._may_build = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._built: BuiltStage | None = None
@@ -166,18 +167,28 @@ class ShardSupervisor:
     async def open(self) -> None:
         """Open the run's corpus, which may take minutes; then build the shards of the stage, if there is one already.
 
-        Without the run's corpus, the participant serves its stage, but originates no microbatches.
+        Without the run's corpus, the participant serves its stage, but originates no microbatches. So a newcomer does
+        not wait for it, and takes its token ids from the others meanwhile.
         """
         if self._spec.is_supervised:  # after a restart, the run chooses its rollback before the shards are built
             self.list_snapshots()
+        if self._spec.is_newcomer and self._spec.trains:
+            self._allow_building()
+            await self._open_tokens()
+            if self._data_ok and self._built is not None:
+                self._tell(events.TokensReadable(reads_tokens=self._reader is not None))
+            return
         is_lacking = not await self._open_tokens()
         self._data_ok |= not self._spec.trains  # it has all that this run needs
-        self._opened = True
-        if self._spec.stage.assigned:
-            self.start()
+        self._allow_building()
         if is_lacking and getattr(self._spec.tokens, "may_arrive", False):
             self._tasks.add(waiting := asyncio.create_task(self._await_tokens()))
             waiting.add_done_callback(self._tasks.discard)
+
+    def _allow_building(self) -> None:
+        self._may_build = True
+        if self._spec.stage.assigned:
+            self.start()
 
     async def _await_tokens(self) -> None:
         while not await self._open_tokens():  # noqa: ASYNC110 - another process writes them
@@ -345,7 +356,7 @@ class ShardSupervisor:
             weights.close()
         if self._snapshots is not None:
             self._snapshots.delete_other_stages()
-        if self._opened:
+        if self._may_build:
             self.start()
 
     def restart(self, reason: str, *, is_planned: bool = False) -> None:

@@ -81,4 +81,4 @@ def test_a_run_waits_for_a_store_that_fails_and_goes_on_with_a_guest_that_can_re
         world.failing = frozenset()
         world.settle(300)
         assert_trained(world)
-        assert "s0r0 can read the corpus again" in event_texts(world, "data")
+        assert "s0r0 can read the corpus now" in event_texts(world, "data")

@@ -126,9 +126,9 @@ class SelfReport(Part):
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
             record = context.decision.record
-            held = context.held
+            may_change = context.reads_tokens or context.setup.is_supervised  # a newcomer opens its corpus late
             is_outdated = (
-                context.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
+                may_change and record is not None and context.held.data_ok != (context.me.name in record.sources)
             )
             if self.unreachable() or is_outdated:
                 self.send()

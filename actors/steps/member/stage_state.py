@@ -99,6 +99,7 @@ class StageState(Part):
         if isinstance(event, events.TokensUnreadable):
             context.notify(CorpusUnreadable(context.me.name, f"{event.reason} It keeps trying."))
         else:
+            context.held.reads_tokens |= event.reads_tokens
             context.notify(CorpusReadable(context.me.name))
         context.everyone.corpus_changed()
 

@@ -56,7 +56,10 @@ class TokensUnreadable:
 
 @dataclass(frozen=True)
 class TokensReadable:
-    """The corpus's store works again after a `TokensUnreadable`."""
+    """The corpus has been opened after the shards were built, or its store works again after a `TokensUnreadable`."""
+
+    reads_tokens: bool = False
+    """Whether a microbatch needs a `ReadTokens` from now on, if it has needed none."""
 
 
 @dataclass(frozen=True)
