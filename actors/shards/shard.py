@@ -691,10 +691,12 @@ class Shard:
     def _load_fetched(self, operation: effects.LoadState) -> Answer:
         self._detach()
         if operation.lender:
-            failed = self._links.borrow_state(operation, self._states.load_from)
+            outcome = self._links.borrow_state(operation, self._states.load_from)
         else:
-            failed = self._load_file(operation.commit)
-        return failed or events.StateLoaded(operation.commit, self._hash(is_checksum=operation.is_checksum))
+            outcome = self._load_file(operation.commit) or ()
+        if isinstance(outcome, events.StateNotLoaded):
+            return outcome
+        return events.StateLoaded(operation.commit, self._hash(is_checksum=operation.is_checksum), helpers=outcome)
 
     def _load_file(self, commit: int) -> events.StateNotLoaded | None:
         path = fetched_state(self._spec)

@@ -224,6 +224,7 @@ RULES: dict[type[Message], Rule | None] = {
     direct.LinkStatus: None,
     direct.PartReady: None,
     direct.LoanRequest: None,
+    direct.ShareRequest: None,
     direct.Loan: None,
     transfer.StateRequest: None,
     transfer.StateOffer: None,

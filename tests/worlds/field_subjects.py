@@ -90,6 +90,7 @@ FOUNDERS_MESSAGES: tuple[type[Message], ...] = (
     direct.LinkStatus,
     direct.PartReady,
     direct.LoanRequest,
+    direct.ShareRequest,
     direct.Loan,
     checks.PassSigned,
 )

@@ -29,7 +29,7 @@ from torch import Tensor
 from actors.shards.direct import carriers
 from actors.shards.direct.carriers import RECEIVER, SENDER, Carrier
 from actors.shards.direct.channel import Channel, ChannelError, end_process
-from actors.shards.direct.offers import Key, Offers
+from actors.shards.direct.offers import Key, Offer, Offers
 from actors.steps.shared.endpoints import Endpoint
 from actors.transport.connections.address import join_address, split_address
 from sharding.accelerators import accelerator
@@ -194,6 +194,15 @@ class RankLinks:
 
         return self._submit(peer, rank, ask).result()
 
+    def waive(self, peer: str, rank: int, key: Key, count: int) -> Future[None]:
+        """Tell a peer that this many elements of its offer have come from elsewhere, so that they count as sent."""
+
+        def tell(reader: _Reader, channel: Channel) -> None:
+            with channel.within(self._settings.timeout_s, "a request"):
+                channel.write("waive", key, count)
+
+        return self._submit(peer, rank, tell)
+
     def _submit[T](self, peer: str, rank: int, work: Callable[[_Reader, Channel], T]) -> Future[T]:
         with self._lock:
             if (known := self._peers.get(peer)) is not None:
@@ -351,10 +360,17 @@ class RankLinks:
                 with channel.within(settings.timeout_s, "a transfer"):
                     if kind == "pull":
                         self._send(channel, tuple(key), *arguments)
+                    elif kind == "waive":
+                        self._count_as_sent(self.offers.get(tuple(key)), *arguments)
                     else:
                         offer = self.offers.get(tuple(key))
                         channel.write(None if offer is None else offer.about)
         self._release(channel)
+
+    def _count_as_sent(self, offer: Offer | None, count: int) -> None:
+        if offer is not None:
+            with self._lock:
+                offer.sent += count
 
     def _send(self, channel: Channel, key: Key, start: int, stop: int, patience_s: float) -> None:
         offer = self.offers.get(key, patience_s)
@@ -368,8 +384,7 @@ class RankLinks:
         with channel.carrying() as carrier:
             carrier.send(piece.view(torch.uint8))
         is_intact = self.offers.get(key) is offer
-        with self._lock:
-            offer.sent += stop - start
+        self._count_as_sent(offer, stop - start)
         channel.write(is_intact)
 
     def _watch(self) -> None:

@@ -1,21 +1,27 @@
-"""A stage's state for a newcomer over direct links, from the memory of one replica into that of another.
+"""A stage's state for a newcomer over direct links, from the memory of its replicas into its own.
 
 Each rank of the lender offers the pieces that it holds. Each rank of the borrower pulls the slices that it would read
 of a saved state, so the two may split their stage differently.
+
+The other replicas *share* the same state until their next update, and deliver a part of each large slice. Whatever such
+a helper fails to deliver comes from the lender.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from dataclasses import astuple
+from dataclasses import astuple, dataclass
+from functools import partial
+from itertools import accumulate, pairwise
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from actors.shards.direct.links import RankLinks, wait_for_all
+from actors.shards.direct.links import RankLinks, TransferError, wait_for_all
 from actors.shards.direct.offers import Key
 from sharding.accelerators import accelerator
 from sharding.engine.host_copies import copy_values, moved
@@ -23,6 +29,12 @@ from sharding.engine.named_state import DividedTensor, Holding, StateSlice
 from sharding.parallel.pieces import Piece, distinct
 
 STATE = "state"
+SHARE = "share"
+"""A helper's offers have other keys, so that they do not count as pulled by a borrower of its own."""
+SMALLEST_PART = 1 << 16
+"""The elements that are worth a round trip to another replica."""
+ASK_AGAIN_S = 0.02
+"""A helper begins to share between two of its passes. Until then, it is asked this often."""
 
 
 class LentTensors:
@@ -63,9 +75,9 @@ class LentTensors:
 
 
 def lend_state(
-    lent: LentTensors, commit: int, holdings: Iterable[tuple[StateSlice, Holding]], rank: int, ranks: int
+    lent: LentTensors, key: Key, holdings: Iterable[tuple[StateSlice, Holding]], rank: int, ranks: int
 ) -> None:
-    """Offer this rank's pieces of a state, and a table of which rank has what."""
+    """Offer this rank's pieces of a state, and a table of which rank has what. `key` has its kind and its commit."""
     table = {}
     for whole, holding in holdings:
         if isinstance(holding, DividedTensor):
@@ -77,8 +89,36 @@ def lend_state(
             read = holding.get
         table[whole.name] = (isinstance(holding, DividedTensor), [astuple(piece) for piece in pieces])
         if pieces[rank]:
-            lent.lend((STATE, commit, whole.name), read().detach().contiguous())
-    lent.lend((STATE, commit), torch.empty(0), table)
+            lent.lend((*key, whole.name), read().detach().contiguous())
+    lent.lend(key, torch.empty(0), table)
+
+
+@dataclass
+class _Source:
+    """A replica from which a state is pulled."""
+
+    peer: str
+    key: Key
+    table: dict[str, tuple[bool, list[list[int]]]]
+    """Tensor -> whether it is divided, and the piece of each rank."""
+    elements: int = 0
+    """How many it has delivered."""
+    busy_s: float = 0.0
+    delivered_at: float = 0.0
+
+    def pieces(self, name: str, wanted: Piece) -> Iterator[tuple[int, int, Piece]]:
+        """Yield each rank that has a part of a range, where that begins in its offer, and the part."""
+        held = [Piece(*row) for row in self.table[name][1]]
+        for rank, piece in enumerate(distinct(held)):
+            if common := wanted.common(piece):
+                yield rank, common.start - held[rank].start, common
+
+    def note_pull(self, began: float, count: int, pull: Future[None]) -> None:
+        """Measure its speed. The time for which a pull has waited behind another one does not count."""
+        now = time.monotonic()
+        self.busy_s += now - max(began, self.delivered_at)
+        self.delivered_at = now
+        self.elements += count
 
 
 class BorrowedState:
@@ -89,18 +129,41 @@ class BorrowedState:
         lender: the peer.
         commit: of the state.
         rank: this rank's number, by which it spreads the requests over the lender's ranks.
+        helpers: the peers that were asked to share the state.
     """
 
-    def __init__(self, links: RankLinks, lender: str, commit: int, rank: int) -> None:
+    def __init__(self, links: RankLinks, lender: str, commit: int, rank: int, helpers: Sequence[str] = ()) -> None:
         self._links = links
-        self._lender = lender
         self._commit = commit
-        counterpart = rank % len(links.endpoint_of(lender).addresses)
-        self._table: dict[str, tuple[bool, list[list[int]]]] = links.about(lender, counterpart, (STATE, commit))
+        self._rank = rank
+        self._lender = self._open(lender, STATE)
+        self._sources = [self._lender]
+        self._awaited = list(helpers)
+        """The helpers that do not share the state yet."""
+        self._asked_at = -math.inf
+        self.helped: set[str] = set()
+        """The helpers that have delivered something."""
+
+    def _open(self, peer: str, kind: str) -> _Source:
+        counterpart = self._rank % len(self._links.endpoint_of(peer).addresses)
+        key = (kind, self._commit)
+        return _Source(peer, key, self._links.about(peer, counterpart, key))
+
+    def _add_helpers(self) -> None:
+        if time.monotonic() - self._asked_at < ASK_AGAIN_S:
+            return
+        for peer in list(self._awaited):
+            try:
+                self._sources.append(self._open(peer, SHARE))
+            except TransferError as error:
+                if not error.peer:  # its link works, so it may still begin
+                    continue
+            self._awaited.remove(peer)
+        self._asked_at = time.monotonic()
 
     def names(self) -> Collection[str]:
         """Return the names of its tensors."""
-        return self._table.keys()
+        return self._lender.table.keys()
 
     def read(self, wanted: Sequence[StateSlice]) -> Generator[tuple[StateSlice, Tensor]]:
         """Yield these slices with their values. Weights and moments are on the device, and the rest on the CPU."""
@@ -110,38 +173,83 @@ class BorrowedState:
             assert coming is not None
             values = coming().view(state_slice.sizes)
             coming = next(begun, None)  # it arrives while the engine takes this one
-            is_divided, _ = self._table[state_slice.name]
+            is_divided, _ = self._lender.table[state_slice.name]
             yield state_slice, values if is_divided else moved(values, "cpu")
 
     def _begin(self, wanted: StateSlice) -> Callable[[], Tensor]:
         """Begin to pull a slice, and return what waits for it. Each slice is a range of its flattened tensor."""
-        pieces = [Piece(*row) for row in self._table[wanted.name][1]]
         count = math.prod(wanted.sizes)
         start = int(np.ravel_multi_index(wanted.offsets, wanted.shape)) if count and wanted.shape else 0
-        own = Piece(start, start + count)
         values = self._room(count, wanted.dtype)
+        parts = []
+        for source, elements in self._divide(wanted.name, count):
+            part = Piece(start + elements.start, start + elements.stop)
+            target = values[elements.start : elements.stop]
+            parts.append((source, part, target, self._pull(source, wanted, part, target)))
+
+        def finish() -> Tensor:
+            for source, part, target, wait in parts:
+                if source is self._lender:
+                    wait()
+                elif not self._has_helped(source, wanted.name, part, wait):
+                    self._pull(self._lender, wanted, part, target)()
+            return values
+
+        return finish
+
+    def _divide(self, name: str, count: int) -> list[tuple[_Source, range]]:
+        """Return the elements of a slice that each replica delivers, by its speed so far. The lender comes last."""
+        is_divided, _ = self._lender.table[name]
+        if not is_divided or count < 2 * SMALLEST_PART:  # only weights and moments are worth it
+            return [(self._lender, range(count))]
+        self._add_helpers()
+        able = [source for source in reversed(self._sources) if name in source.table]
+        speeds = {source.peer: source.elements / source.busy_s for source in able if source.busy_s}
+        unmeasured = max(speeds.values(), default=1.0)
+        weights = [speeds.get(source.peer, unmeasured) for source in able]
+        ends = [round(count * total / sum(weights)) for total in accumulate(weights[:-1])]
+        return [
+            (source, range(begin, end))
+            for source, (begin, end) in zip(able, pairwise((0, *ends, count)), strict=True)
+            if begin < end
+        ]
+
+    def _has_helped(self, helper: _Source, name: str, part: Piece, wait: Callable[[], None]) -> bool:
+        """Wait for a helper's part. One that fails is not asked again: mostly, it has applied the next update."""
+        try:
+            wait()
+        except TransferError:
+            self._sources = [source for source in self._sources if source is not helper]
+            return False
+        self.helped.add(helper.peer)
+        # Or the lender would copy the whole tensor before its next update.
+        for rank, _, common in self._lender.pieces(name, part):
+            self._links.waive(self._lender.peer, rank, (*self._lender.key, name), len(common))
+        return True
+
+    def _pull(self, source: _Source, wanted: StateSlice, part: Piece, values: Tensor) -> Callable[[], None]:
+        """Begin to fill `values` with a range of a tensor, and return what waits for that."""
         pulls: list[Future[None]] = []
         columns: list[tuple[Piece, Tensor]] = []
-        for rank, piece in enumerate(distinct(pieces)):
-            if not (common := own.common(piece)):
-                continue
+        for rank, start, common in source.pieces(wanted.name, part):
             if common.columns:
                 target = self._room(len(common), wanted.dtype)
                 columns.append((common, target))
             else:
-                (target,) = own.views(values, common)
-            key = (STATE, self._commit, wanted.name)
-            pulls.append(self._links.pull(self._lender, rank, key, common.start - pieces[rank].start, target))
+                (target,) = part.views(values, common)
+            began = time.monotonic()
+            pulls.append(self._links.pull(source.peer, rank, (*source.key, wanted.name), start, target))
+            if len(part) >= SMALLEST_PART:  # a smaller one measures only the round trip
+                pulls[-1].add_done_callback(partial(source.note_pull, began, len(common)))
 
-        def finish() -> Tensor:
+        def wait() -> None:
             wait_for_all(pulls)
             for common, pulled in columns:
-                views = own.views(values, common)
-                for view, part in zip(views, torch.split(pulled, [view.numel() for view in views]), strict=True):
-                    view.copy_(part.view(view.shape))
-            return values
+                views = part.views(values, common)
+                for view, piece in zip(views, torch.split(pulled, [view.numel() for view in views]), strict=True):
+                    view.copy_(piece.view(view.shape))
 
-        return finish
+        return wait
 
     def _room(self, count: int, dtype: str) -> Tensor:
         device = self._links.device

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import torch
@@ -16,7 +15,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.direct.average import SUMS, AllReduce, RemoteVector
 from actors.shards.direct.boundary import Boundaries
 from actors.shards.direct.links import RankLinks, TransferError, wait_for_all
-from actors.shards.direct.loans import BorrowedState, LentTensors, lend_state
+from actors.shards.direct.loans import SHARE, STATE, BorrowedState, LentTensors, lend_state
 from actors.shards.direct.offers import Key
 from actors.shards.direct.sketch import project_on_device
 from actors.steps.shared import effects, events
@@ -82,6 +81,8 @@ class DirectRank:
         self._lent_state = LentTensors(links)
         self._lent_commit: int | None = None
         self._state_readers = 0
+        self._shared_state = LentTensors(links)
+        self._shared_commit: int | None = None
         self._lent_averages = LentTensors(links)
         self._lends_averages = False
 
@@ -225,31 +226,46 @@ class DirectRank:
     def lend(self, request: effects.Lend) -> events.Lent:
         """Offer what the request names, and nothing else."""
         if request.state != self._lent_commit:
-            self._lent_state.withdraw(self._lent_state.keys)
             self._lent_commit = request.state
-            if request.state is not None:
-                holdings = self._engine.state_holdings()
-                lend_state(self._lent_state, request.state, holdings, self._rank, self._spec.local.world_size)
+            self._offer_state(self._lent_state, STATE, request.state)
+        if request.shared != self._shared_commit:
+            self._shared_commit = request.shared
+            self._offer_state(self._shared_state, SHARE, request.shared)
         self._state_readers = request.readers
         after = request.averages_after
         self._lends_averages = after is not None
         self._lent_averages.withdraw(key for key in self._lent_averages.keys if after is None or int(key[1]) <= after)
         return events.Lent(request.state)
 
+    def _offer_state(self, lent: LentTensors, kind: str, commit: int | None) -> None:
+        lent.withdraw(lent.keys)
+        if commit is not None:
+            lend_state(lent, (kind, commit), self._engine.state_holdings(), self._rank, self._spec.local.world_size)
+
     def detach(self) -> None:
         """Copy a state that is still lent, because the engine is about to change it. So a newcomer stops nobody."""
+        self._shared_state.withdraw(self._shared_state.keys)
         self._lent_state.detach(self._state_readers)
 
     def borrow_state(
         self, request: effects.LoadState, load: Callable[[Callable[[], BorrowedState]], None]
-    ) -> events.StateNotLoaded | None:
-        """Let `load` read the state that a peer lends. If one rank fails, all return a failure."""
+    ) -> events.StateNotLoaded | tuple[str, ...]:
+        """Let `load` read the state that a peer lends, and return the helpers that have delivered.
+
+        If one rank fails, all return a failure.
+        """
+        opened: list[BorrowedState] = []
+
+        def open_state() -> BorrowedState:
+            opened.append(BorrowedState(self._links, request.lender, request.commit, self._rank, request.helpers))
+            return opened[-1]
+
         try:
-            load(partial(BorrowedState, self._links, request.lender, request.commit, self._rank))
+            load(open_state)
         except ValueError as error:
             failure = failure_of(error) if isinstance(error, TransferError) else events.TransferFailure(str(error))
             return events.StateNotLoaded(request.commit, str(error), failure)
-        return None
+        return tuple(peer for peer in request.helpers if any(peer in state.helped for state in opened))
 
     def borrow_average(self, request: effects.BorrowAverage) -> events.AverageBorrowed:
         """Pull the average that a peer lends."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from actors.run_events.parameters import FetchOutrun, StateFetched
 from actors.steps.direct.link_keeper import LinkKeeper, LinkState
-from actors.steps.direct.messages import Loan, LoanRequest
+from actors.steps.direct.messages import Loan, LoanRequest, ShareRequest
 from actors.steps.recovery.chunk_fetch import ChunkFetch, Chunking
 from actors.steps.recovery.deadlines import await_load
 from actors.steps.recovery.fetcher import REQUEST_HEARTBEATS, StateFetcher
@@ -32,7 +32,8 @@ class _Pull:
 class StateBorrower(StateFetcher):
     """Takes the place of `StateFetcher` in a run with direct links, and falls back on it if no replica has one.
 
-    It has one lender at a time, because each would keep what it lends.
+    It has one lender at a time, because each would keep what it lends. The other replicas are *helpers*: the shards
+    pull parts of a state from them, too, but only until their next update.
 
     Args:
         links: knows which links work.
@@ -126,14 +127,24 @@ class StateBorrower(StateFetcher):
             context.notify(FetchOutrun(context.me.name, offer.commit - held.commit, 4 * self.gradient_length))
         held.is_fresh = False
         held.commit = -1
-        context.out.append(LoadState(offer.commit, peer, is_checksum(offer.proof)))
+        helpers = self._helpers()
+        for helper in helpers:
+            context.send(helper, ShareRequest(offer.commit))
+        context.out.append(LoadState(offer.commit, peer, is_checksum(offer.proof), helpers))
+
+    def _helpers(self) -> tuple[str, ...]:
+        """Return the other replicas with a link. After a failure there are none, since one may have been its cause."""
+        if self._failures:
+            return ()
+        linked = (peer for peer in self._able() if self._links.state(peer) is LinkState.READY)
+        return tuple(peer for peer in linked if peer != self._lender)
 
     @on_event(StateLoaded)
     def loaded(self, event: StateLoaded) -> None:
         """The state is in the shards."""
         context = self._context
         if (pull := self._pull) is not None:
-            lenders = (context.name(pull.lender),)
+            lenders = tuple(sorted(map(context.name, (pull.lender, *event.helpers))))
             seconds = context.now - pull.began
             context.notify(StateFetched(context.me.name, event.commit, 4 * self.state_length, seconds, lenders))
             self._took_state = True

@@ -8,11 +8,11 @@ its borrower has asked for the next one.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from actors.run_events.parameters import StateProvided
 from actors.steps.direct.link_keeper import LinkKeeper
-from actors.steps.direct.messages import Loan, LoanRequest
+from actors.steps.direct.messages import Loan, LoanRequest, ShareRequest
 from actors.steps.recovery.deadlines import load_allowance_s
 from actors.steps.recovery.provider import IDLE_FLOORS, kept_averages, may_receive
 from actors.steps.recovery.transfer_messages import StateOffer, TransferKind
@@ -63,6 +63,8 @@ class StateLender(Part):
         """The time between the last two updates."""
         self._averages: dict[int, StateOffer] = {}
         """Commit -> the average that leads to it."""
+        self._shared: int | None = None
+        """The commit of the newest state that it was asked to share with the borrower of another replica."""
         self._lent = _NOTHING
         self._keeps_next = False
         """Whether the shards were told to lend averages before they got the update that is under way."""
@@ -76,6 +78,13 @@ class StateLender(Part):
             idle_s = IDLE_FLOORS * context.setup.min_timeout_s + load_allowance_s(context)
             context.timeouts.after(context.now, ("loan", peer), idle_s, "")
             self._serve()
+
+    @on_message(ShareRequest)
+    def share_requested(self, peer: str, message: ShareRequest) -> None:
+        """A replica pulls a state that another one lends, and could take parts of it from here."""
+        if self._links.is_in_cluster(peer) and may_receive(self._context, peer):
+            self._shared = message.commit
+            self._tell_shards()
 
     def parameters_ready(self) -> None:
         """Lend what has led here, or the state."""
@@ -184,6 +193,8 @@ class StateLender(Part):
             most = kept_averages(4 * layouts[context.me.stage].length if layouts else 1)
             oldest = min([*needed, context.held.commit if state is None else state])
             wanted = Lend(state, max(oldest, context.held.commit - most), self._readers)
+        if context.ready and context.held.applying is None and self._shared == context.held.commit:
+            wanted = replace(wanted, shared=self._shared)
         after = wanted.averages_after
         self._averages = {commit: one for commit, one in self._averages.items() if after is not None and commit > after}
         self._keeps_next = after is not None and (self._keeps_next or context.held.applying is None)
@@ -210,6 +221,7 @@ class StateLender(Part):
     def decided(self, change: DecisionChange) -> None:
         """Replicas that hold the commit need nothing. After a rollback, what is lent is useless."""
         if change.rolled_back:
+            self._shared = None
             self._drop(list(self._borrowers))
         elif change.decision.record is not None:
             self._drop(list(change.decision.holders))
@@ -217,6 +229,7 @@ class StateLender(Part):
     def shards_lost(self) -> None:
         """The borrowers ask others."""
         self._lent = _NOTHING
+        self._shared = None
         self._drop(list(self._borrowers))
 
     def _drop(self, peers: list[str]) -> None:

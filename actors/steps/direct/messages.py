@@ -59,6 +59,15 @@ class LoanRequest(Message):
 
 
 @dataclass(frozen=True)
+class ShareRequest(Message):
+    """To the replicas beside the lender of a state: let me pull parts of it from you, for as long as you hold it."""
+
+    is_direct = True
+
+    commit: int
+
+
+@dataclass(frozen=True)
 class Loan(Message):
     """To a replica that has asked: this can be pulled from the sender's shards."""
 

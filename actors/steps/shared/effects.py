@@ -166,6 +166,8 @@ class LoadState:
     """The peer from which they pull it over a direct link instead."""
     is_checksum: bool = False
     """See `HashParameters`."""
+    helpers: tuple[str, ...] = ()
+    """The replicas that were asked to share that state, beside the lender. The load does not depend on them."""
 
 
 @dataclass(frozen=True)
@@ -443,6 +445,9 @@ class Lend:
     """The averages that lead to later commits than this one are kept as they are applied."""
     readers: int = 0
     """The ranks that were told to pull the state. What all of them have pulled may be gone after the next update."""
+    shared: int | None = None
+    """The commit of the state that the shards hold, if they share it. That ends with the next update, without a copy.
+    """
 
 
 @dataclass(frozen=True)

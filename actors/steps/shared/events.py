@@ -294,6 +294,8 @@ class StateLoaded:
 
     commit: int
     parameter_hash: str
+    helpers: tuple[str, ...] = ()
+    """Those of `LoadState.helpers` that have delivered a part of it."""
 
 
 @dataclass(frozen=True)

@@ -11,15 +11,20 @@ BUILD = """
 import sys
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 model = ModelConfig(vocab_size=9, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=8)
-StageEngine(EngineSpec(model, partition(model, 2)[0], OptimizerConfig(), 0, 1))
-print("torch._dynamo" in sys.modules)
+for offload in ("none", "cpu"):
+    local = LocalConfig(device="cpu", dtype="bf16", offload=offload)
+    StageEngine(EngineSpec(model, partition(model, 2)[0], OptimizerConfig(), 0, 1, local))
+    print(*(name for name in ("deepspeed", "sympy", "torch._dynamo", "transformers") if name in sys.modules), end=";")
 """
 
 
 @pytest.mark.slow
-def test_a_shard_that_does_not_compile_starts_without_torchs_compiler() -> None:
-    """Importing it takes a third of the time until a participant is back after a failure."""
+def test_a_shard_starts_without_torchs_compiler_and_a_single_rank_without_deepspeed() -> None:
+    """Importing either takes a third of the time until a participant is back after a failure."""
     done = subprocess.run([sys.executable, "-c", BUILD], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[-1] == "False"
+    plain, offloaded, _ = done.stdout.splitlines()[-1].split(";")
+    assert plain == ""
+    assert "deepspeed" in offloaded and "torch._dynamo" not in offloaded

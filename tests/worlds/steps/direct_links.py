@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
@@ -269,6 +270,7 @@ class DirectLinks:
         rank.read.clear()
         rank.fetched = {name: all_ for name, all_ in rank.fetched.items() if any(of > step for of, _ in all_)}
         rank.withdraw(lambda key: key[0] == "state" and 0 < rank.state_readers <= rank.state_pulls[key])
+        rank.withdraw(lambda key: key[0] == "share")
         if rank.lends_averages:
             rank.offers["average", step + 1] = average
 
@@ -281,6 +283,10 @@ class DirectLinks:
             rank.state_pulls.clear()
             if effect.state is not None:
                 rank.offers["state", effect.state] = rank.engine.state()
+        if ("share", effect.shared) not in rank.offers:
+            rank.withdraw(lambda key: key[0] == "share")
+            if effect.shared is not None:
+                rank.offers["share", effect.shared] = rank.engine.state()
         rank.lent_commit = effect.state
         rank.state_readers = effect.readers
         rank.lends_averages = after is not None
@@ -291,10 +297,18 @@ class DirectLinks:
         engine = rank.engine
         engine.load(np.full(LENGTH + 1, -7, np.float32))
         try:
-            engine.load((yield from self._pull(rank, effect.lender, ("state", effect.commit))))
+            state = (yield from self._pull(rank, effect.lender, ("state", effect.commit))).copy()
         except _PullError as error:
             return events.StateNotLoaded(effect.commit, error.failure.reason, error.failure)
-        return events.StateLoaded(effect.commit, parameter_hash(rank.node.core.stage, engine.parameters))
+        helped = []
+        sources = 1 + len(effect.helpers)
+        for place, helper in enumerate(effect.helpers, 1):
+            with suppress(_PullError):
+                shared = yield from self._pull(rank, helper, ("share", effect.commit))
+                state[place::sources] = shared[place::sources]
+                helped.append(helper)
+        engine.load(state)
+        return events.StateLoaded(effect.commit, parameter_hash(rank.node.core.stage, engine.parameters), tuple(helped))
 
     def borrow_average(self, rank: Rank, effect: effects.BorrowAverage) -> Transfer:
         """Pull the average that leads to a commit."""

@@ -57,6 +57,15 @@ def test_no_tensor_takes_the_transport_although_a_newcomer_joins():
     assert all(world.decided[step].direct_bytes > 0 for step in range(30))
 
 
+def test_a_newcomer_pulls_its_state_from_all_replicas():
+    world = Cluster((3, 3), steps=30)
+    world.kernel.at(15.0, world.begin, WorldFault(15.0, "join", ("new",), 0.0))
+    world.finish()
+    [fetched] = [text for _, _, kind, text in world.said if kind == "fetched"]
+    assert all(f"s{world.named('new').core.stage}r{replica}" in fetched for replica in range(3)), fetched
+    assert not world.carried
+
+
 def test_where_no_link_forms_the_transport_carries_all_and_the_user_hears_why():
     world = Cluster((2, 2), blocked_share=1.0)
     world.finish()
