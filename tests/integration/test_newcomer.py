@@ -23,9 +23,11 @@ class OwnCluster(RuntimeWorld):
         spec = replace(spec, mesh=replace(spec.mesh, profile="lan"), is_supervised=True)
         super().__init__(1, [2] * stages, spec, compute_s=1.0)
 
-    def _start(self, home, first):
-        super()._start(home, first)
-        home.runtime.renew_lease(float("inf"))
+    def check(self):
+        for home in self.homes.values():
+            if home.runtime is not None:
+                home.runtime.renew_lease(float("inf"))
+        super().check()
 
     def arrive_as_step_begins(self, step):
         self.until(lambda: step - 1 in self.invariants.steps, 300)
@@ -41,7 +43,7 @@ def test_it_works_in_the_step_in_which_it_arrives(stages):
         step = world.invariants.steps[1]
         assert step.counted["new"]
         assert sum(map(len, step.counted.values())) == stages * 24
-        assert not [text for text in event_texts(world, "") if "twice" in text or "repeat" in text]
+        assert not event_texts(world, "reset")
 
 
 def test_it_works_before_it_has_opened_the_corpus_and_reads_it_afterwards(monkeypatch):

@@ -327,5 +327,5 @@ def test_a_shard_in_any_cluster_needs_no_c_compiler_unless_its_user_has_chosen_s
     users: dict[str, str], wanted: str
 ) -> None:
     with mock.patch.dict(os.environ, users, clear=True):
-        LocalShard(base_spec(2, 1), 0, "")
+        LocalShard(base_spec(2, 1), 0, "", mock.Mock())
         assert os.environ["TORCH_DISABLE_NATIVE_JIT"] == wanted
