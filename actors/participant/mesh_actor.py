@@ -265,6 +265,14 @@ class MeshActor:
         """Return what this participant was created with, for a driver that takes the place of its first one."""
         return self._spec
 
+    def compiled_kernels(self) -> bytes:
+        """Return what its shards have compiled, for a newcomer; nothing while they have not."""
+        return self._process.kernels.offered()
+
+    def take_kernels(self, *donated: bytes) -> None:
+        """Take the `compiled_kernels` of other participants, between `open` and `start`."""
+        self._process.kernels.take(donated)
+
     def traces(self) -> list[str]:
         """Return the names of the profiler's traces that wait for the driver."""
         return self._process.traces.names()

@@ -47,6 +47,7 @@ from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
+from actors.shards.kernel_files import KernelFiles
 from actors.shards.memory_fit import FreeMemory, free_memory, stage_capacity
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
@@ -118,6 +119,7 @@ class ParticipantProcess:
         self._folder = ParticipantFolder(spec)
         self._spec = dataclasses.replace(spec, folder=str(self._folder.path))
         self.traces = TraceFiles(self._spec.folder)
+        self.kernels = KernelFiles(self._spec.folder)
         self._end_process = end_process
         self._restart_process = restart_process
         self._log = EventLog(spec.name)

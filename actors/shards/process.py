@@ -22,6 +22,7 @@ from actors.shards.actor_log import describe_shard
 from actors.shards.actor_signals import IdleWorker
 from actors.shards.extension import ReadParameters, ShardCall, ShardExtension
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
+from actors.shards.kernel_files import KernelFiles
 from actors.shards.loading import load_engine, prepare_environment, without_collection
 from actors.shards.memory_fit import linked_memory, most_in_flight, participant_memory
 from actors.shards.recompute import cost_of
@@ -105,6 +106,10 @@ class ShardProcess:
         self._local = dataclasses.replace(spec.shard_local, offload_dir=offload_dir)
         for prepare_process in _PREPARE_PROCESS.all():
             self._local = prepare_process(spec, self._local)
+        self._compiles = self._local.compile is True or (bool(self._local.compile) and self._local.device == "cuda")
+        self._kernel_files = KernelFiles(spec.folder)
+        self._owes_kernels = self._compiles and spec.is_supervised and rank == 0
+        """Whether it has yet to offer its compiled kernels to newcomers."""
         self._engine: Any = None
         self._extensions: list[ShardExtension] = []
         self._shard: Any = None
@@ -127,14 +132,13 @@ class ShardProcess:
 
     def build(self, endpoint: Endpoint | None = None) -> BuiltStage:
         """Build the stage; return what this rank holds. `endpoint` has the id and the secret for direct links."""
-        compiles = self._local.compile is True or (bool(self._local.compile) and self._local.device == "cuda")
-        if compiles:
+        if self._compiles:
             _keep_compiled_code()
         load_engine()
         with without_collection(), self._explaining_memory():
             # Completing a checkpoint needs this import, during which the next one could overtake it. That is a small
             # risk for a newcomer, whose start counts. But the compiler's thread must not import the same meanwhile.
-            if self._spec.checkpoint.url and (compiles or not self._spec.is_newcomer):
+            if self._spec.checkpoint.url and (self._compiles or not self._spec.is_newcomer):
                 importlib.import_module("torch.distributed.checkpoint")
             built = self._build(endpoint)
         self._idle.allow_naps()
@@ -166,6 +170,7 @@ class ShardProcess:
             memory_share=(spec.needs.gpus or 1.0) * spec.needs.memory_share,
             reserved_bytes=linked_memory(spec, spec.stage, uses_nccl=spec.needs.gpus >= 1) if spec.direct else 0,
             spans_nodes=spans_nodes,
+            taken_kernels=self._kernel_files.taken() if spec.is_newcomer else (),
         )
         made = (make(spec, self._local) for make in _EXTENSIONS.all())
         self._extensions = [extension for extension in made if extension is not None]
@@ -308,8 +313,21 @@ class ShardProcess:
                 answer = self._shard.execute(dataclasses.replace(operation, average=self._vectors.open(part)))
             else:
                 answer = self._export(cast(ExportGradient, operation), part, room)
+        if self._owes_kernels and isinstance(operation, ApplyUpdate):
+            self._offer_kernels()
         self._idle.wake()  # however long that took, a Ray call of `hashed` or `finish` may follow
         return answer
+
+    def _offer_kernels(self) -> None:
+        """Do it once they are complete. Blocks that are compiled as a whole are so only after their first passes."""
+        from sharding.model.kernel_cache import used_kernels
+
+        compilation = self._engine.compilation
+        if compilation is not None and not compilation.is_done:
+            return
+        if kernels := used_kernels():
+            self._kernel_files.offer(kernels)
+        self._owes_kernels = not kernels and compilation is None
 
     def _as_part_of_step(self, operation: Operation) -> AbstractContextManager[None]:
         """Note the step to which an operation belongs, if it has one."""

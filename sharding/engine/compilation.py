@@ -23,7 +23,7 @@ import time
 import warnings
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 
 from sharding.accelerators import accelerator
@@ -85,11 +85,17 @@ class Compilation:
         shapes: of the shard's kernels.
         use: called with the chosen kernels.
         fuse_update: called if the GPU's kernel for the optimizer's update has the right bits.
+        taken: files with the kernels of other participants, for the process that compiles beside the shard.
     """
 
     def __init__(
-        self, shapes: KernelShapes, use: Callable[[Kernels], None], fuse_update: Callable[[], None] | None = None
+        self,
+        shapes: KernelShapes,
+        use: Callable[[Kernels], None],
+        fuse_update: Callable[[], None] | None = None,
+        taken: Sequence[str] = (),
     ) -> None:
+        self._taken = taken
         self._fuse_update = fuse_update
         self._shapes = shapes
         self._use = use
@@ -147,6 +153,7 @@ class Compilation:
         """Yield while the other process compiles. It has a deadline of its own, and ends when this one does."""
         index = accelerator(self._shapes.device).selected()
         command = [sys.executable, "-m", kernel_trials.__name__, json.dumps(asdict(self._shapes)), str(index)]
+        command += self._taken
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
         with tempfile.TemporaryFile() as output:
             process = subprocess.Popen(

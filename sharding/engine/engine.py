@@ -68,6 +68,7 @@ from sharding.model.custom_loss import CustomLoss
 from sharding.model.dropout import AdapterDropout
 from sharding.model.initial_values import InitialValues, zero_values
 from sharding.model.interface import StageModule
+from sharding.model.kernel_cache import add_kernels
 from sharding.model.kernel_trials import KernelShapes
 from sharding.model.loading import frozen_layers
 from sharding.model.named_sums import PassSums
@@ -145,6 +146,8 @@ class EngineSpec(Sections):
     """The room on its GPU that activations have to leave for direct links."""
     spans_nodes: bool = False
     """Whether NCCL also connects it to other nodes, so that the user's settings for their network apply."""
+    taken_kernels: tuple[str, ...] = ()
+    """Files with what other participants have compiled; see `sharding.model.kernel_cache`."""
 
     seed = Alias[int]("train.seed")
     total_steps = Alias[int]("train.steps")
@@ -223,6 +226,8 @@ class StageEngine:
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
+        if local.compile is True:
+            add_kernels(spec.taken_kernels)
         if compiles_blocks:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
@@ -411,7 +416,8 @@ class StageEngine:
         computed = replace(spec.model, dtype=self.computes_on.compute_type)
         tokens = -(-spec.train.microbatch_size // spec.local.data_parallel) * spec.train.seq_len
         shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
-        compilation = Compilation(shapes, stage.use_kernels, self._updater.fuse if self.device == "cuda" else None)
+        fuse_update = self._updater.fuse if self.device == "cuda" else None
+        compilation = Compilation(shapes, stage.use_kernels, fuse_update, spec.taken_kernels)
         if spec.local.compile == "auto":
             room = self._card_room()
             ranks = spec.local.world_size  # each has a compiler of its own

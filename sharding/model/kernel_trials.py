@@ -25,6 +25,7 @@ from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.fusions import Fusions
+from sharding.model.kernel_cache import add_kernels
 from sharding.parallel.group import TensorParallelGroup
 from sharding.plan import loss_chunks
 from sharding.plan.partition import StageSpec
@@ -173,8 +174,11 @@ def _end_with_parent() -> None:
     os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def main(shapes_json: str, device_index: str) -> None:
-    """Compile all kernels, at the lowest priority. The last line of the output is `DONE`, or says what has failed."""
+def main(shapes_json: str, device_index: str, *taken: str) -> None:
+    """Compile all kernels that the files `taken` lack, at the lowest priority.
+
+    The last line of the output is `DONE`, or says what has failed.
+    """
     threading.Thread(target=_end_with_parent, daemon=True).start()
     os.nice(19)
     shapes = KernelShapes(**json.loads(shapes_json))
@@ -182,6 +186,7 @@ def main(shapes_json: str, device_index: str) -> None:
     try:
         torch.set_num_threads(shapes.threads)
         accelerator(shapes.device).select(int(device_index))
+        add_kernels(taken)
         fusions = Fusions()
         for name, sample in shapes.samples():
             results_of(getattr(fusions, name), sample)

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import queue
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -17,6 +17,7 @@ from actors.interface.tracebacks import worker_raised
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted
 from actors.run_events.nodes import NodeTaken
+from actors.shards.kernel_files import MAX_DONORS
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.cluster.machines import NoRoomError, reserved_on
 from orchestrator.run.elastic.observation import Start
@@ -60,8 +61,13 @@ class Newcomers:
         while not self._news.empty():
             yield self._news.get()
 
-    def start(self, start: Start, node_name: str, taken: Collection[str], guides: list[LaunchedParticipant]) -> None:
-        """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`."""
+    def start(
+        self, start: Start, node_name: str, taken: Collection[str], guides: Mapping[LaunchedParticipant, int]
+    ) -> None:
+        """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`.
+
+        Those come with their stages.
+        """
         specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
         unused = itertools.islice((spec for spec in specs if spec.name not in taken), start.workers + start.spares)
         wishes = dict(enumerate(start.stages))
@@ -102,10 +108,10 @@ class Newcomers:
 
         threading.Thread(target=run_to_end, name="newcomers", daemon=True).start()
 
-    def _connect(self, newcomer: LaunchedParticipant, guides: list[LaunchedParticipant]) -> None:
+    def _connect(self, newcomer: LaunchedParticipant, guides: Mapping[LaunchedParticipant, int]) -> None:
         spec = newcomer.spec
         try:
-            start_newcomer(self._config, newcomer, guides)
+            start_newcomer(self._config, newcomer, list(guides), kernel_donors(guides) if spec.local.compile else ())
         except Exception as error:  # as above
             if isinstance(error, RayTaskError) and (traced := worker_raised(spec.name, error)):
                 self._news.put((traced, spec.node))
@@ -118,3 +124,17 @@ class Newcomers:
         """Create no further actor. Those that exist are in the driver's list, and end with the others."""
         with self._lock:
             self._is_closed = True
+
+
+def kernel_donors(guides: Mapping[LaunchedParticipant, int]) -> list[LaunchedParticipant]:
+    """Return those whose compiled kernels a newcomer takes, given the stage of each. The oldest come first.
+
+    Its own stage is not known yet, so they are the oldest of the first, a middle and the last stage.
+    """
+    oldest: dict[int, LaunchedParticipant] = {}
+    for guide, stage in guides.items():
+        oldest.setdefault(stage, guide)
+    stages = sorted(oldest)
+    if len(stages) > MAX_DONORS:
+        stages = [stages[0], stages[len(stages) // 2], stages[-1]]
+    return [oldest[stage] for stage in stages]

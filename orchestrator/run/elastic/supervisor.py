@@ -332,7 +332,8 @@ class Supervisor:
                 # A name must be new to the mesh, and an earlier driver may have given out the same ones.
                 taken = {*by_name, *(one.name for one in (self._status.participants if self._status else ()))}
                 self._holds.release(node)
-                self._newcomers.start(action, self._nodes()[node].name, taken, answering)
+                guides = {one.launched: one.answer.stage for one in polled if one.answer and one.launched in answering}
+                self._newcomers.start(action, self._nodes()[node].name, taken, guides)
             case Dismiss(name):
                 by_name[name].actor.leave.remote("another participant has taken its place")
             case Kill(name):

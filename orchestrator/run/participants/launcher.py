@@ -57,6 +57,8 @@ MAX_BOOTSTRAP_ADDRESSES = 16
 """Addresses that a participant gets to find the mesh. Any one that answers is enough."""
 ANSWER_TIMEOUT_S = 180.0
 """The time limit for each step of the launch."""
+KERNELS_TIMEOUT_S = 2.0
+"""How long a newcomer that is ready to join still waits for compiled kernels. Without them, it compiles itself."""
 LOOK_INTERVAL_S = 2.0
 """The seconds between two looks at who is still awaited."""
 GONE_FOR_GOOD = (ActorDiedError, ActorUnschedulableError)
@@ -234,8 +236,15 @@ def newcomer_spec(config: RunConfig, report: ReportOpener, number: int) -> Parti
     return _with_faults(config, report, participant_spec(config, name, None, number))
 
 
-def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Sequence[LaunchedParticipant]) -> None:
-    """Give a newcomer its certificate and the addresses of other participants. The mesh assigns its stage.
+def start_newcomer(
+    config: RunConfig,
+    newcomer: LaunchedParticipant,
+    others: Sequence[LaunchedParticipant],
+    donors: Sequence[LaunchedParticipant] = (),
+) -> None:
+    """Give a newcomer its certificate, the addresses of `others`, and the compiled kernels of `donors`.
+
+    The mesh assigns its stage.
 
     Raises RayError, IdentityError, or ValueError if none of the others answers.
     """
@@ -244,10 +253,13 @@ def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Seq
     if not addresses:
         raise ValueError("no participant answered to tell it the address of the mesh")
     actor = newcomer.actor
+    kernels = [donor.actor.compiled_kernels.remote() for donor in donors]
     _, public_key, _ = ray.get(actor.open.remote(new_run=True), timeout=ANSWER_TIMEOUT_S)
     owner = Owner.load(owner_folder(config.run_id))
     certificate = owner.issue(public_key, newcomer.spec.name, config.run_id, holder=cluster_group(config))
     ray.get(actor.listen.remote(certificate, owner.ca_pem), timeout=ANSWER_TIMEOUT_S)
+    if donated := answers_in_time(kernels, KERNELS_TIMEOUT_S) if kernels else []:
+        ray.get(actor.take_kernels.remote(*donated), timeout=ANSWER_TIMEOUT_S)
     ray.get(actor.start.remote(addresses), timeout=ANSWER_TIMEOUT_S)
 
 
