@@ -117,7 +117,7 @@ class RayShardGroup:
         ranks = range(spec.local.world_size)
         descriptions = [describe_shard(spec.stage, rank, spec.local) for rank in ranks]
         self._actors = room.shards(ShardOptions.of(spec), number, descriptions)
-        self._serving = [self._actors[rank].serve.remote(spec.for_shards(), rank, rendezvous) for rank in ranks]
+        self._assigning = [self._actors[rank].assign.remote(spec.for_shards(), rank, rendezvous) for rank in ranks]
         self._watching: list[asyncio.Task[None]] = []
 
     @cached_property
@@ -127,7 +127,7 @@ class RayShardGroup:
     async def build(self) -> BuiltStage:
         """Build the stage on every device."""
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
-        await self._answers(self._serving)
+        await self._answers(self._assigning)
         await self._open_channels("listen", self._channels)
         endpoint = None
         if self._spec.direct is not None:

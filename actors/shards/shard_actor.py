@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 class ShardActor:
     """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls.
 
-    It learns its stage from `serve`, which comes before all other calls but `load`. See `ShardProcess` for those.
+    It learns its stage from `assign`, which comes before all other calls but `load`. See `ShardProcess` for those.
     """
 
     _process: ShardProcess
@@ -57,7 +57,7 @@ class ShardActor:
 
         load_engine()
 
-    def serve(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
+    def assign(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
         """Become this rank of a participant's stage."""
         from actors.shards.actor_log import keep_logging
         from actors.shards.process import ShardProcess
@@ -102,7 +102,7 @@ class ShardActor:
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
-        if hasattr(self, "_process"):  # this call may overtake `serve`
+        if hasattr(self, "_process"):  # this call may overtake `assign`
             self._process.slow_down(factor, seconds)
 
     @ray.method(concurrency_group="watch")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from actors.run_events.parameters import FetchOutrun, StateFetched
+from actors.steps.direct.lender import STATE_BYTES_PER_S
 from actors.steps.direct.link_keeper import LinkKeeper, LinkState
 from actors.steps.direct.messages import Loan, LoanRequest, ShareRequest
 from actors.steps.recovery.chunk_fetch import ChunkFetch, Chunking
@@ -21,6 +22,8 @@ from actors.steps.shared.step_state import StepContext
 
 MAX_FAILURES = 3
 """After this many loans in a row have failed, the transport brings the state."""
+WAIT_SHARE = 0.1
+"""The share of a transfer's time for which it waits for links to more replicas. It is at least a heartbeat."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +53,8 @@ class StateBorrower(StateFetcher):
         """Whether it has borrowed a state since it last took part in a commit."""
         self._waits_until: float | None = None
         """Until when it waits for a link that is forming."""
+        self._helpers_due: float | None = None
+        """Until when it waits for further links, once it has one."""
 
     # Asking
 
@@ -67,13 +72,16 @@ class StateBorrower(StateFetcher):
         linked = [peer for peer, state in states.items() if state is LinkState.READY]
         holding = [peer for peer in linked if peer in context.decision.holders] or linked
         may_borrow = self._failures < MAX_FAILURES and context.paths.is_one_cluster
-        if may_borrow and holding:
+        is_forming = LinkState.FORMING in states.values()
+        if may_borrow and holding and is_forming and (seconds := self._wait_for_helpers_s()) > 0:
+            context.timeouts.after(context.now, ("catchup",), seconds, "")
+        elif may_borrow and holding:
             # A lender that has not answered may lack the commit itself.
             if self._lender not in holding or self._asked:
                 self._lender = context.some_of(holding, 1, self._asked)[0]
             self._asked += 1
             self._request()
-        elif may_borrow and LinkState.FORMING in states.values() and self._may_wait():
+        elif may_borrow and is_forming and self._may_wait():
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
         else:
             self._lender = ""
@@ -84,6 +92,16 @@ class StateBorrower(StateFetcher):
         if self._waits_until is None:
             self._waits_until = context.now + context.setup.min_timeout_s
         return context.now < self._waits_until
+
+    def _wait_for_helpers_s(self) -> float:
+        """Return how much longer its first loan waits for the other links, which mostly form at the same time."""
+        context = self._context
+        if self._lender or self._failures:
+            return 0.0
+        if self._helpers_due is None:
+            worth_s = WAIT_SHARE * 4 * self.state_length / STATE_BYTES_PER_S
+            self._helpers_due = context.now + min(max(worth_s, context.setup.heartbeat_s), context.setup.min_timeout_s)
+        return self._helpers_due - context.now
 
     def _request(self) -> None:
         context = self._context
@@ -200,6 +218,7 @@ class StateBorrower(StateFetcher):
         super().parameters_ready()
         self._failures = 0
         self._waits_until = None
+        self._helpers_due = None
 
     def decided(self, change: DecisionChange) -> None:
         """Its lender drops a replica that has taken part in a commit."""

@@ -75,6 +75,8 @@ class DirectLinks:
         self._engines = engines
         self._rng = rng = random.Random(f"links {seed}")
         self.abort_share = rng.choice([0.0, 0.02, 0.1, 0.3])
+        self.state_s = 0.0
+        """The time for which a state is under way, and in which helpers may begin to share it."""
         self.blocked_share = rng.choice([0.0, 0.0, 0.0, 0.3])
         """Of the ordered pairs, whose links never form."""
         self.lacking_share = rng.choice([0.0, 0.0, 0.0, 0.1])
@@ -300,6 +302,8 @@ class DirectLinks:
             state = (yield from self._pull(rank, effect.lender, ("state", effect.commit))).copy()
         except _PullError as error:
             return events.StateNotLoaded(effect.commit, error.failure.reason, error.failure)
+        if self.state_s:
+            yield self.state_s
         helped = []
         sources = 1 + len(effect.helpers)
         for place, helper in enumerate(effect.helpers, 1):

@@ -58,7 +58,8 @@ def test_no_tensor_takes_the_transport_although_a_newcomer_joins():
 
 
 def test_a_newcomer_pulls_its_state_from_all_replicas():
-    world = Cluster((3, 3), steps=30)
+    world = Cluster((3, 3), steps=8, num_microbatches=24)
+    world.links.state_s = 1.0
     world.kernel.at(15.0, world.begin, WorldFault(15.0, "join", ("new",), 0.0))
     world.finish()
     [fetched] = [text for _, _, kind, text in world.said if kind == "fetched"]
