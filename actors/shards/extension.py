@@ -37,7 +37,7 @@ class ReadParameters(ShardCall):
 
 
 class ShardExtension:
-    """What an extension adds to one rank. `ShardActor` calls `make_engine` and `attach` once, and then `execute`."""
+    """What an extension adds to one rank. `ShardProcess` calls `make_engine` and `attach` once, and then `execute`."""
 
     calls: ClassVar[tuple[type[ShardCall], ...]] = ()
     """The kinds of work that it carries out."""

@@ -5,6 +5,7 @@ DeepSpeed assumes that forward and backward passes alternate, and fails silently
 
 - Gradients, hashes and states list whole fp32 parameters in the model's order. So replicas with different devices, ZeRO
   stages and compute types average together. In return, rank 0 collects a state for its participant.
+- A single rank without offload has nothing to partition, and starts without DeepSpeed; see `single_rank.py`.
 - The loss is computed for a chunk of tokens at a time, so a large vocabulary's logits never exist whole.
 - bf16 gets at least ZeRO stage 2 and fp32 gradients. Otherwise DeepSpeed would round the average, and replicas would
   differ.

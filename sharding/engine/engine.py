@@ -167,7 +167,7 @@ class LossResult:
 class StageEngine:
     """The torch side of one shard: computes passes, sums their gradients, and applies updates through DeepSpeed.
 
-    A `ShardActor` makes one for its device. A step has these calls:
+    A `ShardProcess` makes one for its device. A step has these calls:
 
     1. For each microbatch, `forward` and later `backward`, or `loss` on the last stage. Microbatches may interleave,
        and a repeated key adds no gradient.

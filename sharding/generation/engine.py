@@ -41,7 +41,7 @@ from sharding.zero.heap import trim_heap
 class ServingEngine:
     """The torch side of a shard that only generates: weights and caches, without DeepSpeed or an optimizer.
 
-    A `ShardActor` makes one in place of a `StageEngine` if the run does not train. It begins with the initial weights,
+    A shard makes one in place of a `StageEngine` if the run does not train. It begins with the initial weights,
     which `load_named_state` replaces, and computes each batch in `generate`. Batches have to come in order, because
     each may open, extend and free sequences.
 
