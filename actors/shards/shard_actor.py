@@ -41,7 +41,6 @@ class ShardActor:
     _process: ShardProcess
 
     def __init__(self, description: str) -> None:
-        lower_priority()
         unblock_signals()
         self._description = description
         # Its work comes over a socket, and ends a nap at once. Until it is built, it gets Ray's calls, which do not.
@@ -62,6 +61,7 @@ class ShardActor:
         from actors.shards.actor_log import keep_logging
         from actors.shards.process import ShardProcess
 
+        lower_priority()  # only now, since a newcomer waits for `load` longer than for anything else
         self._process = ShardProcess(spec, rank, rendezvous, self._idle)
         keep_logging(self._process.describe)
 
