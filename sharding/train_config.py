@@ -68,8 +68,8 @@ class TrainSettings:
     validation_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 8
     """Microbatches of one validation; `teach` rounds them up."""
     local_snapshot_interval: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("commits")] = 10
-    """Steps between the snapshots that each participant writes to its disk. It keeps the newest three. 0: none, except
-    on holders. Above 0, founders of a run with holders write one in every round. The default grows with their cost."""
+    """Steps between the snapshots that each participant writes to its disk. 0: none, except on holders. Above 0,
+    founders of a run with holders write one in every round. Unset, it follows their cost; among nodes, down to 1."""
     on_stage_lost: LostStagePolicy = LostStagePolicy.WAIT
     """When all participants of a stage are lost: `wait` until every stage has a snapshot of one commit; `spare` is the
     same, with layout.spares; `rollback`, the default of clubs and open runs, usually to the newest checkpoint; `stop`

@@ -20,4 +20,8 @@ On a Ray cluster:
 - An actor on the driver's node, which outlives the driver, copies each checkpoint into that folder and verifies it. A
   stage is loaded from its keepers, or else through this actor.
 - The nodes' copies are deleted once the folder has the last checkpoint. Otherwise the same command fetches them.
+
+A Ray cluster also copies snapshots, in the same way: `snapshot_choice.py` has the rules, and `snapshot_keeper.py` the
+announcements. A snapshot is one file of any size, and may be replaced at every step, so it is listed and verified
+differently from the files of a store.
 """

@@ -187,7 +187,7 @@ class SnapshotSpread:
 
     def to_load(self, stage: int, step: int) -> KeptSnapshot | None:
         """Return the snapshot with which a lost stage would go on."""
-        places = [place for place in self._files[stage] if place[1] <= step]
+        places = [place for place in self._files[stage] if place >= self.safe and place[1] <= step]
         return self._offered(stage, max(places)) if places else None
 
     def to_copy(self, me: str) -> list[KeptSnapshot]:
@@ -203,7 +203,8 @@ class SnapshotSpread:
         return [
             self._offered(stage, place)
             for stage, place in dict.fromkeys([*urgent, *usual])
-            if place in self._files[stage]
+            if place >= self.safe
+            and place in self._files[stage]
             and self._disks[me].node not in self.nodes_with(stage, place)
             and self._lacks_copies(stage, place)
         ]

@@ -32,8 +32,8 @@ WINDOW = 16
 """The chunks that one provider is asked for at a time. They wait in memory until they are written."""
 PATIENCE_S = 60.0
 """A provider that sends nothing for this long is dropped. Chunks give way to the traffic of steps."""
-RETRY_S = 1.0
-"""The pause after a copy has failed."""
+RETRY_S = 0.25
+"""The pause after a copy that was not completed."""
 MAX_FAILURES = 3
 """A snapshot is given up after this many failures to fetch or load it."""
 SPARE_BYTES = 16 << 20
@@ -47,6 +47,8 @@ class _Transfer:
     """A snapshot that is being fetched."""
 
     snapshot: KeptSnapshot
+    is_to_load: bool
+    """Whether this participant's own stage waits for it."""
     requests: ChunkRequests
     heard_at: float
     arrived: dict[int, bytes] = field(default_factory=dict)
@@ -101,6 +103,7 @@ class SnapshotCopies:
         self._transfer: _Transfer | None = None
         self._failures: Counter[KeptSnapshot] = Counter()
         self._wrong_senders: dict[KeptSnapshot, set[str]] = {}
+        """The snapshots that have arrived damaged -> the providers that are known to be the cause."""
         self._problem = ""
 
     # Events
@@ -178,9 +181,8 @@ class SnapshotCopies:
         if self._transfer is not None:
             self._transfer.woken.set()
         safe = self._keeper.spread.safe
-        for snapshot in [one for one in self._failures if one.place < safe]:
-            del self._failures[snapshot]
-            self._wrong_senders.pop(snapshot, None)
+        self._failures = Counter({one: count for one, count in self._failures.items() if one.place >= safe})
+        self._wrong_senders = {one: peers for one, peers in self._wrong_senders.items() if one.place >= safe}
         if (known := self._keeper.spread.known_copies()) != self._known:
             self._known = known
             self._tell(events.CopiesChanged(known))
@@ -188,8 +190,8 @@ class SnapshotCopies:
     async def _list(self) -> None:
         self._is_listed = True
         found = await asyncio.to_thread(self._read_folder)
-        for snapshot in self._files - found:  # shards delete what they cannot load, and it is then fetched again
-            if self._state.needs_copy:
+        if needs_copy(self._context):  # shards delete what they cannot load, and it is then fetched again
+            for snapshot in self._files - found:
                 self._failed(snapshot)
         self._files = found
 
@@ -245,21 +247,22 @@ class SnapshotCopies:
             if not self._plan.fetch or self._context.finished:
                 continue
             snapshot = self._plan.fetch[0]
-            failures = self._failures[snapshot]
             try:
                 await self._copy(snapshot)
             except OSError as error:
                 self._not_written(snapshot, error.strerror or str(error))
+            is_here = snapshot in self._files
             self._replan()
             self._woken.set()
-            if self._failures[snapshot] > failures:
+            if not is_here:
                 await asyncio.sleep(RETRY_S)
 
     async def _copy(self, snapshot: KeptSnapshot) -> None:
         """Fetch and verify a snapshot, unless its providers fail or it is no longer needed. Raises OSError."""
         path = self._folder_of(snapshot).path(*snapshot.place)
+        is_to_load = snapshot == self._plan.load
         largest = max(one.size for one in (snapshot, *self._files))
-        room = snapshot.size + SPARE_BYTES + (0 if snapshot == self._plan.load else largest)
+        room = snapshot.size + SPARE_BYTES + (0 if is_to_load else largest)
 
         def begin() -> StateCopy:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -268,7 +271,8 @@ class SnapshotCopies:
             return StateCopy(path, SNAPSHOT_BLOCK_BYTES)
 
         copy = await asyncio.to_thread(begin)
-        transfer = _Transfer(snapshot, ChunkRequests(Chunking(snapshot.size, SNAPSHOT_BLOCK_BYTES)), self._now())
+        requests = ChunkRequests(Chunking(snapshot.size, SNAPSHOT_BLOCK_BYTES))
+        transfer = _Transfer(snapshot, is_to_load, requests, self._now())
         transfer.dropped.update(self._wrong_senders.get(snapshot, ()))
         self._transfer = transfer
         try:
@@ -291,12 +295,14 @@ class SnapshotCopies:
         requests = transfer.requests
         while not requests.complete:
             offering = self._keeper.spread.providers(snapshot)
-            if not offering or self._is_superseded(snapshot):
+            if not offering or self._is_superseded(transfer):
                 return False
             if self._now() >= transfer.heard_at + PATIENCE_S:
                 transfer.dropped |= requests.outstanding
                 transfer.heard_at = self._now()
             providers = [peer for peer in offering if peer not in transfer.dropped]
+            if snapshot in self._wrong_senders:  # so that further damage has a single cause
+                providers = providers[:1]
             if not providers:
                 self._failed(snapshot)
                 return False
@@ -319,9 +325,10 @@ class SnapshotCopies:
                     requests.add(chunk)
         return True
 
-    def _is_superseded(self, snapshot: KeptSnapshot) -> bool:
+    def _is_superseded(self, transfer: _Transfer) -> bool:
         """A copy is finished although another keeper is chosen meanwhile. Otherwise churn could prevent all copies."""
-        if self._plan.load is not None:
+        snapshot = transfer.snapshot
+        if transfer.is_to_load or self._plan.load is not None:
             return snapshot != self._plan.load
         return snapshot.place < self._keeper.spread.safe or self._state.is_leaving or self._context.finished
 
@@ -330,10 +337,11 @@ class SnapshotCopies:
         wrong = await asyncio.to_thread(copy.wrong_chunks, snapshot.digest)
         if wrong:
             senders = {transfer.senders[chunk] for chunk in wrong if chunk in transfer.senders}
-            self._wrong_senders.setdefault(snapshot, set()).update(senders)
+            known = self._wrong_senders.setdefault(snapshot, set())
+            if len(senders) == 1:
+                known.update(senders)
             name = self._folder_of(snapshot).path(*snapshot.place).name
             self._report(CopyDamaged(name, tuple(sorted(map(self._context.name, senders)))))
-            self._failed(snapshot)
         return not wrong
 
     def _not_written(self, snapshot: KeptSnapshot, problem: str) -> None:

@@ -52,7 +52,7 @@ class StateCopy:
             try:
                 index = index_in(file, self._path.name, index_digest)
             except DamagedError:
-                return [max(self._hashes)]
+                return sorted(self._hashes)  # it is not even known where the index begins
             (values,) = index.files
             last, rest = divmod(values.size, self._block_bytes)
             file.seek(last * self._block_bytes)  # the index begins in the chunk of the last values

@@ -188,18 +188,21 @@ def test_a_loss_in_the_middle_of_a_copy_returns_to_the_commit_before(one_keeper)
         assert world.returns() == [4]
 
 
-def test_a_damaged_copy_is_not_loaded_and_another_one_is():
+@pytest.mark.parametrize("damaged", [slice(0, 256), slice(-300, -44)], ids=["values", "index"])
+def test_a_damaged_copy_is_not_loaded_and_another_one_is(damaged):
     with Nodes(8, [1, 1, 1], local_snapshot_interval=10) as world:
         world.until_safe(10)
         committed(world, 12)
         path = all_snapshots(world.named("s0r0").spec.states_folder)[1, 0, 10]
-        path.write_bytes(b"\xff" * 256 + path.read_bytes()[256:])
+        data = bytearray(path.read_bytes())
+        data[damaged] = b"\xff" * 256
+        path.write_bytes(data)
         world.lose("s1r0")
         world.arrive("new")
         world.until(world.returns, 300, "the rollback")
         committed(world, 15)
-        (damaged,) = world.reported("CopyDamaged")
-        assert damaged.data["holders"] in (["s0r0"], ("s0r0",))
+        reports = world.reported("CopyDamaged")
+        assert reports and all("s0r0" in report.data["holders"] for report in reports)
         world.settle(600)
         assert_trained(world)
         assert world.returns() == [10]

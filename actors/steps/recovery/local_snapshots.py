@@ -39,7 +39,7 @@ LONGEST = 400
 
 def needs_copy(context: StepContext) -> bool:
     """Whether only a snapshot can give this participant the state of its stage. It then fetches a copy."""
-    if context.ready or context.held.applying is not None or context.me.stage < 0:
+    if context.ready or context.held.restoring or context.held.applying is not None or context.me.stage < 0:
         return False
     if context.step <= context.setup.first_commit and not context.decision.rollbacks:
         return False  # new shards begin with that state
@@ -146,9 +146,7 @@ class LocalSnapshots(Part):
             return
         self._asked = commit
         if not is_first:  # that one competes with the start of the run
-            context.saved.costs.snapshots.begin(context.now)
-            if self._schedule is not None:
-                self._schedule.awaited_commit = commit
+            context.saved.costs.snapshots.begin(context.now, commit)
         context.out.append(SaveSnapshot(context.timeline_of(commit), commit, self._round() if every == 1 else None))
 
     def _is_postponed(self, commit: int) -> bool:

@@ -64,6 +64,7 @@ class Save:
     """A save that is being measured."""
 
     began_at: float
+    commit: int
     ended_at: float | None = None
     rounds: int = 0
     delay_s: float = 0.0
@@ -89,9 +90,9 @@ class SaveCost:
         """Whether the last save has yet to end."""
         return self._save is not None and self._save.ended_at is None
 
-    def begin(self, now: float) -> None:
+    def begin(self, now: float, commit: int = -1) -> None:
         """A save begins. One that has not ended by now is not measured."""
-        self._save = Save(now)
+        self._save = Save(now, commit)
         self.since = now
 
     def end(self, now: float) -> None:

@@ -64,8 +64,6 @@ class SnapshotSchedule(SnapshotCost):
 
     def __init__(self, now: float) -> None:
         super().__init__()
-        self.awaited_commit = -1
-        """The commit of the snapshot that has begun last."""
         self._began_at = now
         self._now = now
         self._copies = KnownCopies()
@@ -76,12 +74,12 @@ class SnapshotSchedule(SnapshotCost):
 
     # Measuring
 
-    def begin(self, now: float) -> None:
+    def begin(self, now: float, commit: int = -1) -> None:
         """A snapshot begins. If there is one at every step, the one before is measured by a single round."""
         save = self._save
         if save is not None and save.ended_at is not None and save.rounds:
             self._measure(save, save.ended_at - save.began_at)
-        super().begin(now)
+        super().begin(now, commit)
 
     def add_round(self, seconds: float, steps: int, *, has_validated: bool) -> None:
         """Count a round of this many steps."""
@@ -97,7 +95,7 @@ class SnapshotSchedule(SnapshotCost):
     def copies_changed(self, now: float, copies: KnownCopies) -> None:
         """The snapshot under way may have reached all its keepers."""
         self._copies = copies
-        if copies.safe_commit >= self.awaited_commit:
+        if self._save is not None and copies.safe_commit >= self._save.commit:
             self.end(now)
 
     def members_changed(self, now: float, lost: int) -> None:
