@@ -433,7 +433,7 @@ class NodesWorld:
         stages = self.resizing.size.stages
         if self.recovery.lost_stages:
             saved = status.checkpoint[1] if status.checkpoint else self.spec.checkpoint.first_commit
-            repeated_s = max(0, status.commit - saved) * step_s
+            repeated_s = max(0, status.snapshot_commit - saved) * step_s
             if best and best.stages < stages and self.resizing.should_shrink(self.now, best, repeated_s):
                 self.recovery.restart(self.now, "No node has come", save=False)
         elif stages < self.spec.layout.stages:

@@ -104,7 +104,7 @@ class Resizing:
     def should_shrink(self, now: float, smaller: Size, repeated_s: float) -> bool:
         """Return whether participants that wait for a lost stage should stop, so that `smaller` is launched.
 
-        `repeated_s` is the time that the steps since the newest checkpoint have taken.
+        `repeated_s` is the time of the steps that it would repeat, and that a newcomer would not.
         """
         cost_s = 2 * self.relaunch_s + repeated_s * self.size.speed
         self._has_given_up = self._has_waited_enough(now, cost_s / smaller.speed)

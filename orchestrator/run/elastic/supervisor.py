@@ -258,7 +258,8 @@ class Supervisor:
             return
         if self._recovery.lost_stages:
             saved = status.checkpoint[1] if status.checkpoint else self._config.checkpoint.first_commit
-            if why := layouts.why_shrink(now, nodes, max(0, status.commit - saved)):
+            # A newcomer could continue from the snapshots, but other stages need a checkpoint.
+            if why := layouts.why_shrink(now, nodes, max(0, status.snapshot_commit - saved)):
                 self._recovery.restart(now, why, save=False)
         elif layouts.is_smaller and status.phase == RunPhase.TRAINING:
             # Without an answer from each stage, the last checkpoint might not be completed.
