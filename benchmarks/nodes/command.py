@@ -15,7 +15,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import Progress, TimeElapsedColumn
 
-from benchmarks.nodes import runs, workload
+from benchmarks.nodes import leaks, runs, workload
 from benchmarks.nodes.event_costs import cost_table
 from benchmarks.nodes.figures import TRACE_PREFIX, churn_part, figures_of, traces_among
 from benchmarks.nodes.runs import Contender, Run
@@ -103,6 +103,7 @@ def _parts(given: argparse.Namespace) -> dict[str, Part]:
         replay = partial(runs.replay, stretch=stretch)
         parts[name] = part(Contender.TESSERA, replay, REPLAY_S, len(stretch.first_nodes), workload.TRACE, variables={})
     parts["tessera_drain"] = part(Contender.TESSERA, runs.warnings, 55, nodes=1)
+    parts["replacements"] = Part(partial(leaks.measure, variables=variables), leaks.REPLACEMENTS * leaks.REPLACEMENT_S)
     parts["reference"] = Part(partial(runs.reference, Training()), 25)
     parts["reference_staged"] = Part(partial(runs.reference, STAGED_TRAINING), 45)
     return parts

@@ -131,6 +131,11 @@ class Run:
         self._folder = folder
         self._bytes_read = 0
 
+    @property
+    def driver_pid(self) -> int:
+        """The process id of the contender's driver."""
+        return self._driver.pid
+
     def note(self, kind: EventKind) -> None:
         """Record that an event happens now."""
         self.events.append(Event(time.time(), kind))

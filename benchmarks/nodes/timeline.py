@@ -86,6 +86,8 @@ class Timeline:
     stages: int = 1
     survivor_restarts: int | None = None
     """How often a node that stayed has lost a process that trained. None if no such process was found."""
+    figures: dict[str, float] = field(default_factory=dict)
+    """What its part has measured beside the steps."""
 
     def save(self, path: Path) -> None:
         """Write it as JSON."""
