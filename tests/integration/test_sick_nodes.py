@@ -42,16 +42,18 @@ def test_one_of_two_voters_has_a_full_disk_and_trains_on_until_another_node_come
 
 def test_an_only_replica_hands_its_stage_over_from_memory(tmp_path, monkeypatch):
     open_file = Path.open
+    refused = []
 
     def without_room(path, mode="r", *arguments, **options):
         if caller() == "s1r0" and "x" in mode:
+            refused.append(path)
             raise OSError(errno.ENOSPC, "No space left on device")
         return open_file(path, mode, *arguments, **options)
 
     monkeypatch.setattr(Path, "open", without_room)
     world = NodesWorld(2, tmp_path, 2, 1, steps=25, nodes=3)
     world.play([Happening(1, "full-disk", (1,), LONG_S)])
-    assert members(world) == [(0, 0), (2, 1)]
+    assert members(world) == [(0, 0), (2, 1)] and refused
     assert_never_went_back(world)
 
 

@@ -46,6 +46,6 @@ def test_the_only_replica_of_a_stage_moves_off_a_full_disk(tmp_path):
             cluster.add()
             run.wait(lambda: fill(disk) or run.events("ParticipantLeft"), "the handover")
             assert len(run.trains_with(2, without=[sick]) & founders) == 1
-            assert run.events("StateNotProvided"), "the state has come from memory"
+            assert run.events("StateFetched")[0]["providers"] == [sick]
             assert run.stop_and_compare()["totals"]["steps_lost"] == 0
             assert not run.events("RunRestarted")

@@ -97,8 +97,10 @@ class NodeHealth:
     def note(self, now: float, seen: Observation) -> Iterator[Action]:
         """Update `sick`, and yield what the user should know."""
         self._note_participants(seen)
+        absent = {one.name for one in seen.participants if one.silent_s or one.name not in self._nodes}
         for event in seen.events:
-            self._note_event(now, event)
+            if not (absent - {_subject(event, self._nodes)} and _may_follow_a_loss(event)):
+                self._note_event(now, event)
         for name in self._without_votes:
             self._add(now, self._nodes[name], NO_VOTES)
         self._incidents = {
@@ -163,6 +165,11 @@ class NodeHealth:
         affected = {other for (other, kind), times in self._incidents.items() if kind in kinds and times[-1] >= since}
         others = set(self._nodes.values()) - {node}
         return bool(others) and others <= affected
+
+
+def _may_follow_a_loss(event: Event) -> bool:
+    """Whether a healthy participant can have this trouble because it has waited for one that was lost."""
+    return event.name == MemberExcluded.__name__ or bool(event.data.get("overdue"))
 
 
 def _subject(event: Event, participants: Mapping[str, str]) -> str | None:

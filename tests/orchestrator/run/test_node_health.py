@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from actors.interface.status import Event
@@ -63,6 +65,13 @@ def test_repeated_incidents_make_a_node_sick_until_they_end(events, needed):
 def test_planned_and_rare_incidents_do_not(event, apart_s):
     health = NodeHealth()
     assert not [one for number in range(9) for one in health.note(apart_s * number, seen(PAIR, a=event))]
+
+
+def test_a_survivor_is_not_blamed_for_the_steps_in_which_others_were_lost():
+    health = NodeHealth()
+    lost = replace(member("c"), silent_s=1.0)
+    look = seen([*PAIR, lost], b=MemberExcluded(1, "a (stage 0)", "it cannot reach c, and nobody else says so"))
+    assert not [one for minute in range(9) for one in health.note(60 * minute, look)]
 
 
 def test_a_disk_that_is_full_for_a_moment_costs_no_node():
