@@ -201,15 +201,17 @@ class ParticipantSpec(ParticipantSections):
         return Path(self.folder) / STATES
 
     @property
-    def copies_snapshots(self) -> bool:
-        """Whether participants on other nodes keep copies of its snapshots, and it keeps some of theirs.
-
-        A copy shows its keeper the weights of another stage. So there are none where the user limits who sees them.
-        """
+    def may_see_all_stages(self) -> bool:
+        """Whether the participants that its driver has started may get any stage, because the user has set no limit."""
         limits_share = self.layout.stages > 1 and self.layout.max_model_share < 1
         is_guarded = self.checkpoint.is_sealed or (limits_share and MODEL_SHARE not in self.checkpoint.unset)
         is_trusted = self.is_supervised and not self.consensus.liars
-        return is_trusted and not is_guarded and self.train.local_snapshot_interval > 0
+        return is_trusted and not is_guarded
+
+    @property
+    def copies_snapshots(self) -> bool:
+        """Whether participants on other nodes keep copies of its snapshots, and so see the weights of its stage."""
+        return self.may_see_all_stages and self.train.local_snapshot_interval > 0
 
     @cached_property
     def codec_steps(self) -> CodecSteps:
@@ -305,6 +307,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         has_direct_links=spec.direct is not None,
         is_supervised=spec.is_supervised,
         copies_snapshots=spec.copies_snapshots,
+        may_see_all_stages=spec.may_see_all_stages,
         hands_over=spec.mesh.hands_over,
         sites_return=spec.site.is_awaited,
         wished_stage=spec.mesh.stage,

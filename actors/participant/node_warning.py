@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from actors.interface.spec import stage_bytes
 from actors.membership.state.statements import MemberState
@@ -11,10 +12,11 @@ from actors.run_events.nodes import NodeEnding
 from actors.run_events.run_end import RESTART
 from actors.steps.recovery.replaced_stages import replaces_stages
 from actors.steps.shared.events import LeaveOverdue
+from actors.steps.shared.step_state import StepContext
 
 POLL_INTERVAL_S = 0.25
 
-# The time that is kept for a checkpoint: at least half of the notice, and more for a large stage or a slow step.
+# The time that is kept for the save: at least half of the notice, and more for a large stage or a slow step.
 SAVE_S = 10.0
 SAVE_BYTES_PER_S = 200e6
 
@@ -29,17 +31,55 @@ async def leave_in_time(runtime: ParticipantRuntime, notice_s: float, why: str) 
     warned_at = clock()
     runtime.log.add(NodeEnding(runtime.spec.name, why, max(0, round(notice_s))))
     runtime.leave(why)
-    is_urgent = False
-    while runtime.log.ended_at is None:
-        is_overdue = clock() - warned_at >= notice_s - max(notice_s / 2, _save_s(runtime))
-        if is_overdue and runtime.spec.checkpoint.url and _is_last_replica(runtime):
-            if not _others_can_wait(runtime):
-                runtime.stop(RESTART, save=True)
-                return
-            if not is_urgent:
-                is_urgent = True
-                runtime.handle(LeaveOverdue())
-        await asyncio.sleep(POLL_INTERVAL_S)
+    can_save = bool(runtime.spec.checkpoint.url) or runtime.spec.copies_snapshots
+    saving: asyncio.Task[None] | None = None
+    try:
+        while runtime.log.ended_at is None:
+            is_overdue = clock() - warned_at >= notice_s - max(notice_s / 2, _save_s(runtime))
+            if is_overdue and can_save and _is_last_replica(runtime):
+                if not _others_can_wait(runtime):
+                    if runtime.spec.checkpoint.url:
+                        runtime.stop(RESTART, save=True)
+                    return
+                saving = saving or asyncio.create_task(_save_stage(runtime, warned_at + notice_s))
+                if saving.done():
+                    saving.result()  # it ends only with an error
+            await asyncio.sleep(POLL_INTERVAL_S)
+    finally:
+        if saving is not None:
+            saving.cancel()
+
+
+async def _save_stage(runtime: ParticipantRuntime, node_ends_at: float) -> None:
+    """Have the leader pause the run, and get the newest commit off this node. The leader then lets this member go.
+
+    A snapshot is the fastest way, so it comes first. A checkpoint follows, since only that outlasts the other nodes.
+    """
+    assert runtime.protocol is not None
+    context = runtime.protocol.context
+    clock = asyncio.get_running_loop().time
+    told = LeaveOverdue(wants_checkpoint=runtime.snapshot_copies is None)
+    runtime.handle(told)
+    tried_step_id = -1
+    saved_commit = None
+    while True:
+        await asyncio.sleep(POLL_INTERVAL_S)  # a step that is being voted on is still committed
+        if runtime.snapshot_copies is not None and context.ready and tried_step_id != context.step_id:
+            tried_step_id = context.step_id
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(node_ends_at - clock(), SAVE_S)):
+                    saved_commit = await runtime.snapshot_copies.save_off_node()
+        awaits_checkpoint = clock() < node_ends_at and _may_get_checkpoint(context)
+        progress = LeaveOverdue(True, -1 if saved_commit is None or awaits_checkpoint else saved_commit)
+        if progress != told:
+            told = progress
+            runtime.handle(progress)
+
+
+def _may_get_checkpoint(context: StepContext) -> bool:
+    served = {member.stage for member in context.view.members if member.peer_id in context.peers.reachable}
+    has_failed = context.saved.failed_checkpoint[1] >= context.step
+    return context.setup.checkpoint_interval > 0 and len(served) == context.setup.stages and not has_failed
 
 
 def _save_s(runtime: ParticipantRuntime) -> float:

@@ -171,7 +171,18 @@ def _reference(stages, steps, microbatches):
 
 class NodesWorld:
     def __init__(
-        self, seed, folder, stages, replicas, max_replicas=0, slots=1, steps=40, nodes=0, compute_s=0.3, **train
+        self,
+        seed,
+        folder,
+        stages,
+        replicas,
+        max_replicas=0,
+        slots=1,
+        steps=40,
+        nodes=0,
+        compute_s=0.3,
+        amend=None,
+        **train,
     ):
         self.seed = seed
         self.rng = random.Random(seed)
@@ -185,6 +196,8 @@ class NodesWorld:
             checkpoint=CheckpointConfig(url=str(folder), interval=5),
             is_supervised=True,
         )
+        if amend is not None:
+            self.spec = amend(self.spec)
         self.growth = Growth(self.spec.layout, self.spec.train.num_microbatches)
         self.resizing = Resizing(stages, launch_s=0.0)
         self.fewest_stages = stages
@@ -400,7 +413,8 @@ class NodesWorld:
         for action in actions:
             self.world.trace.add(self.world.now, "driver", action)
             self._carry_out(action)
-        if silent := [one.name for one in seen.participants if one.is_node_silent and one.silent_s < 15]:
+        missed = [one for one in seen.participants if one.silent_s < 15]
+        if silent := [one.name for one in missed if one.is_node_off or one.is_node_silent]:
             for one in filter(self._answers, self.started.values()):
                 one.home.inside(one.home.runtime.gossip.nodes_silent, silent)
         for start, (due, names) in list(self.starting.items()):

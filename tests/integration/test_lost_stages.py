@@ -5,9 +5,14 @@ The world compares each loss with the reference's. It writes a checkpoint after 
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
+
 import pytest
 
 from orchestrator.run.elastic import recovery
+from orchestrator.testing.shards import SimulatedShards
+from sharding.plan.steering import MODEL_SHARE
 from tests.integration.nodes_world import Happening, NodesWorld
 
 pytestmark = pytest.mark.slow
@@ -19,6 +24,10 @@ def trained(folder, stages, replicas=1, *, to, further=2, **settings):
     world = NodesWorld(1, folder, stages, replicas, steps=to + further, compute_s=0.6, **settings)
     until(world, lambda: world.reached >= to)
     return world
+
+
+def without_checkpoints(spec):
+    return replace(spec, checkpoint=replace(spec.checkpoint, url=""))
 
 
 def until(world, condition, seconds=120.0):
@@ -184,3 +193,60 @@ def test_a_run_that_must_not_lose_a_stage_stops_for_a_warning(tmp_path):
     world = trained(tmp_path, 2, to=2, further=5, nodes=3, on_stage_lost="stop")
     strike(world, "drain", "s1r0", seconds=9.0)
     assert [lost for _, lost in world.play([]).restarts] == [0]
+
+
+def test_a_snapshot_keeps_the_newest_step_if_the_checkpoint_is_too_slow_for_the_notice(tmp_path, monkeypatch):
+    world = trained(tmp_path, 3, to=2, further=4, nodes=4, local_snapshot_interval=100)
+    with monkeypatch.context() as slow_store:
+        slow_store.setattr(SimulatedShards, "_save_part", lambda *arguments: asyncio.Event().wait())
+        world.happen(Happening(0, "drain", (1, 3), 9.0))
+        until(world, lambda: world.nodes[1].is_off)
+    assert finish_in_place(world, "s0r0", "s2r0", after=[Happening(10, "add")]) == ()
+
+
+def test_without_checkpoints_a_warned_last_replica_goes_once_its_snapshot_is_on_another_node(tmp_path):
+    world = trained(tmp_path, 2, to=2, further=4, local_snapshot_interval=100, amend=without_checkpoints)
+    strike(world, "drain", "s1r0", seconds=9.0)
+    until(world, lambda: world.recovery.lost_stages)
+    assert not world.nodes[1].is_off
+    assert finish_in_place(world, "s0r0", after=[Happening(10, "add")]) == ()
+
+
+@pytest.mark.parametrize("is_users_limit", [False, True])
+def test_only_a_limit_that_the_user_has_set_keeps_a_surplus_replica_from_the_stage(tmp_path, is_users_limit):
+    def limited(spec):
+        checkpoint = replace(spec.checkpoint, unset=[] if is_users_limit else [MODEL_SHARE])
+        return replace(spec, layout=replace(spec.layout, max_model_share=0.6), checkpoint=checkpoint)
+
+    world = trained(tmp_path, 2, 2, to=3, further=20, local_snapshot_interval=2, amend=limited)
+    strike(world, "kill-pod", "s1r0", "s1r1")
+    wait(world, 10.0)
+    stages = sorted(world.started[name].state.stage for name in ("s0r0", "s0r1"))
+    assert (stages, rollbacks(world)) == (([0, 0], ()) if is_users_limit else ([0, 1], ((3, 2),)))
+    assert (world.reached > 3) is not is_users_limit
+    world.world.close()
+
+
+@pytest.mark.parametrize(("snapshot_interval", "newest"), [(3, 6), (4, 5)])
+def test_the_newer_of_a_copied_snapshot_and_a_checkpoint_is_taken(tmp_path, snapshot_interval, newest):
+    world = trained(tmp_path, 3, to=7, nodes=4, local_snapshot_interval=snapshot_interval)
+    strike(world, "kill-pod", "s1r0")
+    assert finish_in_place(world, "s0r0", "s2r0") == ((7, newest),)
+
+
+def test_a_process_that_restarts_keeps_its_stage(tmp_path):
+    world = trained(tmp_path, 3, to=7, nodes=4, local_snapshot_interval=3)
+    strike(world, "kill-process", "s1r0", seconds=2.0)
+    assert finish_in_place(world, "s0r0", "s2r0") == ((7, 6),)
+    assert list(world.started) == ["s0r0", "s1r0", "s2r0"]
+
+
+def test_a_newcomer_believes_the_only_survivor_without_waiting_for_a_second_one(tmp_path):
+    world = trained(tmp_path, 2, to=2, nodes=3)
+    strike(world, "kill-pod", "s1r0")
+    until(world, lambda: "new0" in world.started and world.started["new0"].home.participant)
+    newcomer = world.started["new0"].home.participant.context
+    until(world, lambda: newcomer.peers.reachable - {newcomer.me.peer_id})
+    wait(world, newcomer.setup.heartbeat_s / 2)
+    assert newcomer.me.stage == 1
+    finish_in_place(world, "s0r0")

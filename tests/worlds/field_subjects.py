@@ -139,7 +139,7 @@ SUBJECTS: dict[type, Subjects] = {
     WeightedSum: Subjects(sender="total weight"),
     # Membership
     membership.StageRequest: Subjects(sender="slot generation preferred_stage memory config_hash spare", proven="name"),
-    membership.LeaveRequest: Subjects(sender="slot generation is_urgent saved_commit"),
+    membership.LeaveRequest: Subjects(sender="slot generation is_urgent wants_checkpoint saved_commit"),
     membership.AdmissionRequest: Subjects(sender="slot stage report", proven="name"),
     membership.StateAttestation: Subjects(sender="slot ballot", others="peer generation commit"),
     membership.RemoveVoters: Subjects(proven="view_number voters signature"),

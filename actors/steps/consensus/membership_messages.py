@@ -59,6 +59,8 @@ class LeaveRequest(AskingMessage):
     generation: int
     is_urgent: bool = False
     """Its node is about to go. If it is the last of its stage, the run pauses and saves, and then lets it go."""
+    wants_checkpoint: bool = False
+    """It no longer needs its disk and its link for a snapshot, which comes first."""
     saved_commit: int = -1
     """The commit of which another node has its snapshot, if that has to do without a checkpoint."""
 

@@ -28,6 +28,7 @@ from actors.steps.shared.stage_assignment import (
     certificates_error,
     certified_ticket,
     groups_error,
+    has_no_limit,
     may_hold,
     tickets_error,
 )
@@ -166,7 +167,8 @@ def _rollbacks(context: StepContext, proposed: Decision) -> str:
 
 
 def _assignments(context: StepContext, proposed: Decision) -> str:
-    return assignments_error(context.setup, context.decision.assignments, proposed.assignments)
+    limits = not has_no_limit(context.setup, proposed)
+    return assignments_error(context.setup, context.decision.assignments, proposed.assignments, limits=limits)
 
 
 def _tickets(context: StepContext, proposed: Decision) -> str:

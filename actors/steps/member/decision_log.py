@@ -21,7 +21,7 @@ from actors.steps.member.departure import Departure
 from actors.steps.member.leader import Leader
 from actors.steps.member.tie_break import TieBreak
 from actors.steps.rounds.commit_proposal import with_own_part
-from actors.steps.shared.checkpoint_rules import has_store
+from actors.steps.shared.checkpoint_rules import has_store, is_guest
 from actors.steps.shared.effects import Committed, DecisionTaken, Finished, ServeStage
 from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
@@ -394,7 +394,9 @@ class DecisionCheck:
             for name, answer in self._heard.items()
             if name != holder and answer.decision.slot <= message.decision.slot
         ]
-        nothing_at_stake = context.setup.stages == 1 and not context.setup.liars
+        # A driver's participants trust each other, and the newcomer to a lost stage may find only one of them.
+        is_trusted = context.setup.is_supervised and not is_guest(context, peer)
+        nothing_at_stake = (context.setup.stages == 1 or is_trusted) and not context.setup.liars
         if nothing_at_stake or any(self._confirms(other, message) for other in others):
             self._heard.clear()
             if context.view.number < 0:

@@ -90,9 +90,7 @@ class Departure(Part):
     @on_event(LeaveOverdue)
     def hurry(self, event: LeaveOverdue) -> None:
         """Ask the others to save the run and to let this one go, although nobody else has its stage."""
-        process = self._context.process
-        process.leaves_urgently = True
-        process.saved_commit = event.saved_commit
+        self._context.process.overdue = event
         if not self.go():
             self.request_leave()
 
@@ -166,10 +164,11 @@ class Departure(Part):
         """Tell all voters that this one wants to leave, and again after a heartbeat."""
         context = self._context
         context.timeouts.after(context.now, ("depart",), context.setup.heartbeat_s, "")
-        process = context.process
-        request = LeaveRequest(
-            context.decision.slot, context.me.generation, process.leaves_urgently, process.saved_commit
-        )
+        request = LeaveRequest(context.decision.slot, context.me.generation)
+        if (overdue := context.process.overdue) is not None:
+            request = LeaveRequest(
+                request.slot, request.generation, True, overdue.wants_checkpoint, overdue.saved_commit
+            )
         context.send_voters(request)
 
 

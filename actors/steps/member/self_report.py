@@ -219,8 +219,8 @@ class SelfReport(Part):
         context = self._context
         if context.setup.members_return:
             return False
-        process = context.process
-        if process.leaves_urgently and (is_step_saved(context) or process.saved_commit == context.step):
+        overdue = context.process.overdue
+        if overdue is not None and (is_step_saved(context) or overdue.saved_commit == context.step):
             return False
         return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
 

@@ -51,8 +51,8 @@ class AdmissionQueue:
         """When each of them first asked for one."""
         self.leaving: dict[str, int] = {}
         """Members that want to leave -> their generation."""
-        self.urgent: dict[str, int] = {}
-        """Those of them that cannot wait for a successor -> their `LeaveRequest.saved_commit`."""
+        self.urgent: dict[str, LeaveRequest] = {}
+        """The newest request of each of them that cannot wait for a successor."""
         self.attested: dict[str, tuple[int, int]] = {}
         """Joiner -> its generation, and the commit of which a replica has attested that it holds the parameters."""
         self.reported_commits: dict[str, int] = {}
@@ -97,7 +97,7 @@ class AdmissionQueue:
             case LeaveRequest():
                 self.leaving[sender] = message.generation
                 if message.is_urgent and self._context.setup.is_supervised and not is_guest(self._context, sender):
-                    self.urgent[sender] = message.saved_commit
+                    self.urgent[sender] = message
             case StateAttestation() if not counts_against(self._context, sender, message.peer):
                 self._context.ignore("a contributor's word about a founder's state")
                 return False
@@ -107,7 +107,7 @@ class AdmissionQueue:
 
     def is_saved(self, peer: str) -> bool:
         """Whether the state of the step under way outlasts an `urgent` member."""
-        return is_step_saved(self._context) or self.urgent[peer] == self._context.step
+        return is_step_saved(self._context) or self.urgent[peer].saved_commit == self._context.step
 
     def _is_void(self, peer: str) -> bool:
         """Whether a door has made a participant's ticket for an earlier start, also if the run is closed since."""
@@ -153,7 +153,7 @@ class AdmissionQueue:
         self.leaving = {
             peer: generation for peer, generation in self.leaving.items() if view.is_admitted(peer, generation)
         }
-        self.urgent = {peer: commit for peer, commit in self.urgent.items() if peer in self.leaving}
+        self.urgent = {peer: request for peer, request in self.urgent.items() if peer in self.leaving}
         waiting = {(peer, join.report.generation) for peer, join in self.joiners.items()}
         self._since = {key: since for key, since in self._since.items() if key in waiting}
 

@@ -11,8 +11,8 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, MemberRepor
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.rebalance import patience_s
-from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback, replaces_stages, without_taker
-from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
+from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback, replaces_stages
+from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, has_takers, lost_stages, snapshot_rollback
 from actors.steps.shared.checkpoint_rules import others_have_store
 from actors.steps.shared.effects import ListCheckpoints
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
@@ -157,31 +157,42 @@ class ReplacedStages(LostStageWatch):
     ) -> Decision | NoRollback:
         """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
         context = self._context
-        setup = context.setup
         lost = lost_stages(context, member_reports, missing)
-        why = f"no participant that can be reached has the newest weights of stage {', '.join(map(str, missing))}"
         if not lost:
             self._since = math.inf
-            return NoRollback(why)
+            return self._waiting(missing)
         if leaves_rollback_to_others(context):
-            return NoRollback(f"{why}, and a leader with a checkpoint store has to choose the checkpoint")
-        # The members that knew of the newest checkpoint may be lost, and a store that has failed may be back.
-        if not self._since <= context.now < self._since + setup.min_timeout_s:
+            return NoRollback("a stage is lost, and a leader with a checkpoint store has to choose the checkpoint")
+        self._list_checkpoints()
+        patience_s = max(awaited_until(context, stage) for stage in lost) - context.now
+        context.timeouts.after(context.now, ("lost",), patience_s if patience_s > 0 else context.setup.heartbeat_s, "")
+        is_listed = context.saved.listed_at >= self._since
+        if patience_s > 0 or not has_takers(context, member_reports, admission_queue, lost):
+            return self._waiting(missing)
+        # At the first commit, a taker gets its stage as the founders did.
+        if context.step <= context.setup.first_commit or not (is_listed or self._has_waited_for_store):
+            return self._waiting(missing)
+        result = newest_rollback(context, member_reports, admission_queue, lost, listed=is_listed)
+        if isinstance(result, Decision):
+            return self._propose(result, lost, member_reports, admission_queue)
+        if result is None:
+            return self._waiting(missing)
+        return NoRollback(f"stage {', '.join(map(str, lost))} is lost, and {result.reason}")
+
+    def _list_checkpoints(self) -> None:
+        """The members that knew of the newest one may be lost. It is repeated, since a store may fail for a while."""
+        context = self._context
+        if not self._since <= context.now < self._since + context.setup.min_timeout_s:
             self._has_waited_for_store = self._since < math.inf
             self._since = context.now
             context.out.append(ListCheckpoints())
-        patience_s = max(awaited_until(context, stage) for stage in lost) - context.now
-        context.timeouts.after(context.now, ("lost",), patience_s if patience_s > 0 else setup.heartbeat_s, "")
-        if empty := without_taker(context, lost):
-            return NoRollback(f"stage {', '.join(map(str, empty))} has no participant, and waits for a newcomer")
-        is_listed = context.saved.listed_at >= self._since
-        # At the first commit, a taker gets its stage as the founders did.
-        if patience_s > 0 or context.step <= setup.first_commit or not (is_listed or self._has_waited_for_store):
-            return NoRollback(why)
-        result = newest_rollback(context, member_reports, admission_queue, lost, listed=is_listed)
-        if isinstance(result, NoRollback):
-            return NoRollback(f"{why}, and {result.reason}")
-        return self._propose(result, lost, member_reports, admission_queue)
+
+    def _waiting(self, missing: Sequence[int]) -> NoRollback:
+        context = self._context
+        served = {member.stage for member in context.view.members if member.peer_id in context.peers.reachable}
+        if empty := [stage for stage in missing if stage not in served]:
+            return NoRollback(f"stage {', '.join(map(str, empty))} has no replica, and waits for another participant")
+        return NoRollback(f"stage {', '.join(map(str, missing))} is being loaded")
 
 
 # The policy for lost stages in a club or among invited sites, where a missing stage is usually only switched off.

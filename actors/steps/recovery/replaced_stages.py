@@ -20,6 +20,7 @@ from actors.steps.recovery.rollback import (
     checkpoint_rollback,
     first_commit_rollback,
     lost_stages,
+    snapshot_commits,
     snapshot_rollback,
 )
 from actors.steps.shared.checkpoint_rules import is_guest
@@ -98,8 +99,14 @@ def surplus_replica(context: StepContext, reports: MemberReports, leaving: Colle
 
 def newest_rollback(
     context: StepContext, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int], *, listed: bool
-) -> Decision | NoRollback:
-    """Return the rollback that gives up the fewest steps. `listed`: the store was listed after the loss."""
+) -> Decision | NoRollback | None:
+    """Return the rollback that gives up the fewest steps. `listed`: the store was listed after the loss.
+
+    Returns None if the takers can load the step under way by themselves. They are then admitted like any joiner.
+    """
+    snapshots = snapshot_commits(context, reports, queue)
+    if all(context.step in snapshots[stage] for stage in lost):  # the other stages still hold that commit
+        return None
     by_snapshots = snapshot_rollback(context, reports, queue, lost)
     by_checkpoint = checkpoint_rollback(context, reports, queue, lost, listed=listed)
     possible = [rollback for rollback in (by_snapshots, by_checkpoint) if isinstance(rollback, Decision)]
@@ -107,6 +114,5 @@ def newest_rollback(
         has_saved = context.saved.newest_checkpoint != NO_CHECKPOINT or context.setup.resumed_timeline >= 0
         return by_checkpoint if has_saved or not listed else first_commit_rollback(context, reports, queue, lost)
     newest = max(possible, key=lambda rollback: rollback.step)  # of two equal ones the snapshots, which are nearer
-    if newest.step == context.step and newest.resumed_from in (None, context.decision.resumed_from):
-        return NoRollback("it is being loaded")  # its takers do that by themselves, and are admitted as any joiner
-    return newest
+    is_repeat = newest.step == context.step and newest.resumed_from == context.decision.resumed_from
+    return None if is_repeat else newest

@@ -204,6 +204,13 @@ def _candidates(
     return {stage: set(founders_among(context, peers)) for stage, peers in found.items()}
 
 
+def has_takers(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
+) -> bool:
+    """Whether each lost stage has a member, or a joiner that a rollback could admit."""
+    return all(_candidates(context, member_reports, admission_queue, lost).values())
+
+
 def _initial_rollback(
     context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
 ) -> Decision | NoRollback | None:
@@ -227,11 +234,8 @@ def _initial_rollback(
 def first_commit_rollback(
     context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
 ) -> Decision | NoRollback:
-    """Return to commit 0, in a run whose participants can all get the initial weights by themselves."""
-    found = _candidates(context, member_reports, admission_queue, lost)
-    if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
-        return NoRollback(f"no reachable participant can build stage {empty}")
-    return _rollback(context, admission_queue, found, 0, None)
+    """Return to commit 0, in a run that `has_takers`, all of which can get the initial weights by themselves."""
+    return _rollback(context, admission_queue, _candidates(context, member_reports, admission_queue, lost), 0, None)
 
 
 def _rollback(

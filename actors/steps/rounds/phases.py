@@ -213,7 +213,9 @@ class BaseWorkPhase(Phase, ABC):
             return self.name
         if slot.saves_for_leaver:
             slot.saving_ends_by = min(slot.saving_ends_by, context.now + self._save_limit_s())
-            self._pause_for_checkpoint()
+            if all(request.wants_checkpoint for request in slot.admission_queue.urgent.values()):
+                self._checkpoint_saver.order(slot.member_reports.workers())
+            self._pause_for_save()
             return self.name
         reports = slot.member_reports
         if readmitted := reports.readmit():
@@ -290,12 +292,12 @@ class BaseWorkPhase(Phase, ABC):
         self._saving_since = min(self._saving_since, context.now)
         if context.now >= self._saving_since + self._save_limit_s():
             return False
-        self._pause_for_checkpoint()
+        saver.order(self._slot.member_reports.workers())
+        self._pause_for_save()
         return True
 
-    def _pause_for_checkpoint(self) -> None:
+    def _pause_for_save(self) -> None:
         context = self._context
-        self._checkpoint_saver.order(self._slot.member_reports.workers())
         self._slot.pause(PauseReason.SAVING, silent=True)
         context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
 

@@ -512,8 +512,9 @@ class LeaveRequested:
 
 @dataclass(frozen=True)
 class LeaveOverdue:
-    """A participant that wants to leave cannot wait for a successor any longer; see `LeaveRequest.is_urgent`."""
+    """A participant that wants to leave cannot wait for a successor any longer; see `LeaveRequest`."""
 
+    wants_checkpoint: bool = False
     saved_commit: int = -1
 
 

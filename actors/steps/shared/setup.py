@@ -141,6 +141,8 @@ class StepSetup(StepSections):
     """See `Site.is_awaited`. Members need not agree on it: it only decides what each saves, and waits for."""
     is_supervised: bool = False
     """Whether a driver replaces its lost nodes, and restarts it if need be."""
+    may_see_all_stages: bool = field(default=False, kw_only=True)
+    """See `ParticipantSpec.may_see_all_stages`."""
     copies_snapshots: bool = field(default=False, kw_only=True)
     """See `ParticipantSpec.copies_snapshots`. Members need not agree on it: guests do without."""
     hands_over: bool = field(default=False, kw_only=True)

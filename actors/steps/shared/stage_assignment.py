@@ -40,8 +40,16 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
     return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.max_share)
 
 
+def has_no_limit(setup: StepSetup, decision: Decision) -> bool:
+    """Whether any participant may move to any stage. A guest would refuse that, since it applies the limit to all."""
+    return setup.may_see_all_stages and not decision.tickets
+
+
 def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
     """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
+    keeps_stage = decision.assignments.get(peer, ())[-1:] == (stage,) and peer not in decision.tickets.values()
+    if has_no_limit(setup, decision) or (setup.may_see_all_stages and keeps_stage):
+        return 0 <= stage < setup.stages
     model = setup.layers
     given = dict(decision.above_share)
     if stage in decision.reserved and peer in decision.contributors:
@@ -154,16 +162,20 @@ def may_hold(context: StepContext, peer: str, stage: int) -> bool:
 
 
 def assignments_error(
-    setup: StepSetup, before: Mapping[str, tuple[int, ...]], after: Mapping[str, tuple[int, ...]]
+    setup: StepSetup,
+    before: Mapping[str, tuple[int, ...]],
+    after: Mapping[str, tuple[int, ...]],
+    *,
+    limits: bool = True,
 ) -> str:
-    """Why a decision with this log must not be accepted; empty if it may be."""
+    """Why a decision with this log must not be accepted; empty if it may be. `limits`: the share applies."""
     if after == before:
         return ""
     for peer, held in before.items():
         if after.get(peer, ())[: len(held)] != held:
             return f"the assignments of peer {peer[:12]} would be forgotten"
     for peer, held in after.items():
-        if held != before.get(peer) and not allowed(setup, held):
+        if limits and held != before.get(peer) and not allowed(setup, held):
             return f"peer {peer[:12]} would have held stages {sorted(set(held))}, more of the model than one may"
     return ""
 

@@ -24,7 +24,7 @@ from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.effects import Effect, Failed, Notify, Offload, Send
 from actors.steps.shared.endpoints import Endpoint
-from actors.steps.shared.events import OffloadDone
+from actors.steps.shared.events import LeaveOverdue, OffloadDone
 from actors.steps.shared.faults import FaultRecord
 from actors.steps.shared.hooks import Hooks
 from actors.steps.shared.known_copies import KnownCopies
@@ -283,9 +283,8 @@ class ThisProcess:
     """Whether its stored vote is from a copied or restored folder, so that it may be an old one."""
     leaving: bool = False
     """Whether this participant wants to leave the run."""
-    leaves_urgently: bool = field(default=False, kw_only=True)
-    """See `LeaveRequest.is_urgent`, also for the next field."""
-    saved_commit: int = field(default=-1, kw_only=True)
+    overdue: LeaveOverdue | None = field(default=None, kw_only=True)
+    """How far it has saved its stage, once it cannot wait for a successor any longer."""
     is_interrupted: bool = False
     """Whether it is about to be killed. It then lets no further step be committed with its work."""
 

@@ -309,7 +309,7 @@ class Supervisor:
     def _report_silent_nodes(self, seen: Observation, polled: Sequence[PolledParticipant]) -> None:
         """Tell some participants. Each checks for itself, and gossip spreads the verdict."""
         missed = [one for one in seen.participants if 0 < one.silent_s < REPORTED_S]
-        if names := [one.name for one in missed if one.is_node_silent or one.node not in seen.nodes]:
+        if names := [one.name for one in missed if one.is_node_off or one.is_node_silent or one.node not in seen.nodes]:
             for witness in [one for one in polled if one.is_answering][:WITNESSES]:
                 witness.launched.actor.nodes_silent.remote(names)
 

@@ -511,7 +511,7 @@ class RunInvariants:
 
     def holds(self, participant: StepProtocol | None, engine: NumpyEngine) -> None:
         """Check new parameters of a participant's shards."""
-        if not self._checks_values:
+        if not self._checks_values or _is_given_up(participant, engine.commit):
             return
         commit = engine.commit
         stage = engine.stage.index
@@ -680,3 +680,10 @@ class LivenessChecks:
             return False
         participant = home.participant  # a process that dies while the run forms has no vote on disk
         return not home.up or participant is None or participant.context.me.generation in (0, generation)
+
+
+def _is_given_up(participant: StepProtocol | None, commit: int) -> bool:
+    """Whether shards that go back in place have only finished what they had begun before the rollback."""
+    if participant is None or not (participant.context.setup.is_supervised and participant.context.decision.rollbacks):
+        return False
+    return participant.context.held.is_abandoned or commit > participant.context.step
