@@ -35,6 +35,7 @@ from actors.steps.shared import effects
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import NoCheckpointError
+from checkpoint.states.snapshot_folder import all_snapshots
 from checkpoint.storage.store import Store
 from orchestrator.run.elastic import observation as do
 from orchestrator.run.elastic.growth import Growth
@@ -188,12 +189,13 @@ class NodesWorld:
         self.rng = random.Random(seed)
         self.slots = slots
         self.compute_s = compute_s
+        unset = train.pop("unset", ())
         spec = base_spec(stages, replicas, steps=steps, **train)
         self.spec = replace(
             spec,
             layout=replace(spec.layout, max_replicas=max_replicas),
             mesh=replace(spec.mesh, profile="lan"),
-            checkpoint=CheckpointConfig(url=str(folder), interval=5),
+            checkpoint=CheckpointConfig(url=str(folder), interval=5, unset=list(unset)),
             is_supervised=True,
         )
         if amend is not None:
@@ -324,6 +326,13 @@ class NodesWorld:
                     home.loop.start(leave_in_time(home.runtime, node.ends_at - self.now, "it is drained"))
             if not self._reaches_head(node):
                 self.world.liveness.disturbed_at = self.world.now
+
+    def _check_snapshots(self):
+        """Four of a stage stay at most, and two more may just have been written."""
+        for home in self.world.up():
+            counts = Counter(stage for stage, _, _ in all_snapshots(home.spec.states_folder))
+            if max(counts.values(), default=0) > 6:
+                raise self.world.violation(f"{home.name} piles up snapshots: {counts}")
 
     def _disks(self):
         """Return a context in which the participants on nodes with a full disk cannot write."""
@@ -537,6 +546,8 @@ class NodesWorld:
             self._run_ray()
             with self._disks():
                 self.world.run(TICK_S)
+            if self.now % 5 == 0:
+                self._check_snapshots()
             self._supervise()
             return
         self._run_ray()
@@ -608,7 +619,7 @@ def drawn(rng, kinds, nodes, groups=("", "", "", "majority", "most")):
 
 
 def one(seed):
-    """Run the world of a seed. Every third has slow steps.
+    """Run the world of a seed. Every third has slow steps, and every second chooses when it takes snapshots.
 
     Of five seeds, one has only warnings, and in one all nodes die that the run can do without. Neither may cost a step.
     Returns what was reached, or raises.
@@ -624,6 +635,8 @@ def one(seed):
     else:
         happenings = drawn(rng, KINDS, stages)
     size = {"compute_s": 2.0, "steps": 12} if seed % 3 == 0 else {}
+    if seed % 2:
+        size |= {"local_snapshot_interval": 10, "unset": ["train.local_snapshot_interval"]}
     with tempfile.TemporaryDirectory() as folder:
         outcome = NodesWorld(seed, folder, stages, replicas, most, slots, **size).play(happenings)
     if (is_warned or has_survivors) and (outcome.steps_repeated or any(lost for _, lost in outcome.restarts)):
