@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from actors.interface.spec import DirectAccess
+from actors.shards.direct import loans
 from actors.shards.direct.start import start_links
 from actors.shards.operations import combine
 from actors.shards.shard import Shard
@@ -138,3 +139,26 @@ def test_a_second_replica_costs_a_rank_at_most_four_bytes_a_parameter(local):
         assert counts.peak_bytes - before.peak_bytes <= 4 * parameters
         assert counts.to_host_bytes <= before.to_host_bytes + SCALARS, counts.bytes_at
     assert together[0][1] == together[ranks][1] != alone[0][1]
+
+
+def lend_and_borrow(gpu, process, folder, *layout):
+    """After a common step, the last replica takes the state again from the two others, and all make another step."""
+    loans.SMALLEST_PART = 1024
+    rank = Rank(process, folder, *layout)
+    lender, helper, borrower = rank.replicas
+    first = rank.step(0)
+    if rank.name != borrower:
+        rank.shard.execute(effects.Lend(1, None) if rank.name == lender else effects.Lend(None, None, shared=1))
+    rank.meet(None)
+    loaded = None
+    if rank.name == borrower:
+        loaded = rank.shard.execute(effects.LoadState(1, lender, is_checksum=True, helpers=(helper,)))
+    rank.meet(None)
+    return first, loaded, rank.step(1)
+
+
+def test_a_state_from_a_lender_and_a_helper_trains_on_with_equal_bits():
+    results = on_gpus(lend_and_borrow, 1, 3, [], ranks=3)
+    first, loaded, _ = results[-1]
+    assert (loaded.parameter_hash, loaded.helpers) == (first, ("s0r1",))
+    assert len({second for _, _, second in results}) == 1
