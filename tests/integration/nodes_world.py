@@ -434,7 +434,8 @@ class NodesWorld:
                     self.growth.failed_on(self.now, start.node)
                 elif is_possible:
                     for name, stage in itertools.zip_longest(names, start.stages, fillvalue=-1):
-                        self._place(self.world.arrive(name, mesh=replace(self.spec.mesh, stage=stage)), start.node)
+                        home = self.world.arrive(name, is_newcomer=True, mesh=replace(self.spec.mesh, stage=stage))
+                        self._place(home, start.node)
 
     def _best_size(self, places):
         stages = self.spec.layout.stages

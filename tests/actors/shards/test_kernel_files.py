@@ -6,12 +6,21 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from actors.shards import kernel_files
+from actors.shards import kernel_files, process
 from actors.shards.kernel_files import KernelFiles
+from actors.steps.shared.arrays import KeptGradient
+from actors.steps.shared.effects import ApplyUpdate
+from orchestrator.run.elastic.newcomers import kernel_donors
+from orchestrator.run.participants import launcher
+from sharding.local_config import LocalConfig
+from sharding.model import kernel_cache
+from tests.worlds.runtime.numpy_model import base_spec
 
 COMPILE = """
 import json, sys, torch
@@ -40,6 +49,36 @@ def test_a_disk_that_fails_costs_only_the_kernels(tmp_path, caplog):
     files = KernelFiles(str(tmp_path / "gone"))
     files.offer(b"kernels")
     assert files.offered() == b"" and "cannot be passed on" in caplog.text
+
+
+def test_a_shard_offers_its_kernels_once_they_are_complete(tmp_path, monkeypatch):
+    monkeypatch.setattr(process, "prepare_environment", lambda: None)
+    monkeypatch.setattr(kernel_cache, "used_kernels", used := Mock(return_value=b"kernels"))
+    spec = replace(base_spec(1, 1).serving(0), folder=str(tmp_path), is_supervised=True)
+    shard = process.ShardProcess(replace(spec, local=LocalConfig(device="cpu", compile=True)), 0, "", Mock())
+    shard._shard = Mock()
+    shard._engine = Mock()
+    offered = []
+    for step, is_done in enumerate([False, True, True]):
+        shard._engine.compilation.is_done = is_done
+        shard.execute(ApplyUpdate(step, KeptGradient(1, 1.0), 1.0))
+        offered.append(KernelFiles(str(tmp_path)).offered())
+    assert offered == [b"", b"kernels", b"kernels"] and used.call_count == 1
+
+
+def test_the_driver_passes_on_the_kernels_of_each_kind_of_stage_before_the_start(monkeypatch):
+    for name in ("Owner", "owner_folder", "cluster_group"):
+        monkeypatch.setattr(launcher, name, Mock())
+    monkeypatch.setattr(launcher.ray, "get", lambda call, timeout: ("peer", b"key", False))
+    monkeypatch.setattr(launcher, "answers_in_time", lambda calls, timeout_s: calls)
+    guides = {Mock(): stage for stage in (1, 0, 0, 2, 3, 4, 4)}
+    for place, guide in enumerate(guides):
+        guide.actor.compiled_kernels.remote.return_value = place
+    newcomer = Mock()
+    launcher.start_newcomer(Mock(), newcomer, list(guides), kernel_donors(guides))
+    calls = newcomer.actor.mock_calls
+    assert [call[0] for call in calls] == ["open.remote", "listen.remote", "take_kernels.remote", "start.remote"]
+    assert calls[2].args == (1, 3, 5)
 
 
 def hits_and_misses(folder):
