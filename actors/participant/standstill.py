@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from itertools import islice, takewhile
 
@@ -111,6 +110,6 @@ def _awaited(context: StepContext, now: float, seconds: float) -> tuple[Cause, s
             return Cause.SHARDS, wait.text
     if absent := context.view.peers - context.peers.reachable:
         return Cause.MEMBER, f"{context.names(absent)} cannot be reached"
-    if wait := min(waits, key=lambda wait: wait.since if wait.peer else math.inf, default=None):
-        return Cause.MEMBER if wait.peer else Cause.UNKNOWN, wait.text
-    return Cause.UNKNOWN, "no participant has reported a cause"
+    if for_peers := [wait for wait in waits if wait.peer]:
+        return Cause.MEMBER, for_peers[0].text
+    return Cause.UNKNOWN, waits[0].text if waits else "no participant has reported a cause"

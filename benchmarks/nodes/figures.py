@@ -138,8 +138,8 @@ def figures_of(parts: Mapping[str, Timeline]) -> dict[str, float]:
     if "tessera_drain" in parts:
         figures["steps_lost_with_drain"] = parts["tessera_drain"].steps_lost()
     figures |= _exactness(parts)
-    for run in parts.values():
-        figures |= run.figures
+    for part in parts.values():
+        figures |= part.figures
 
     figures |= _goodputs(parts)
     for name, seconds in costs.items():
