@@ -1,4 +1,4 @@
-"""The stage engine over DeepSpeed with one rank, on every ZeRO stage, against plain torch.
+"""The stage engine with one rank, with every `local.zero_stage`, against plain torch.
 
 Every run holds: 1F1B order with two microbatches in flight, a repeated microbatch, a discarded step, and a step in
 which this replica counted nothing.
