@@ -250,3 +250,18 @@ def test_a_newcomer_believes_the_only_survivor_without_waiting_for_a_second_one(
     wait(world, newcomer.setup.heartbeat_s / 2)
     assert newcomer.me.stage == 1
     finish_in_place(world, "s0r0")
+
+
+def test_a_spare_of_another_stage_stands_in_before_a_replica_that_works(tmp_path):
+    def with_spares(spec):
+        return replace(spec, layout=replace(spec.layout, spares=1))
+
+    world = trained(tmp_path, 2, 2, to=2, further=12, amend=with_spares)
+    world.happen(Happening(0, "add"))
+    world._place(world.world.arrive("spare", spare=True, mesh=replace(world.spec.mesh, stage=0)), "4")
+    world.started["spare"].state = replace(world.started["spare"].state, is_spare=True)
+    until(world, lambda: world.started["spare"].state.is_member)
+    strike(world, "kill-pod", "s1r0", "s1r1")
+    until(world, lambda: rollbacks(world))
+    assert [world.started[name].home.participant.stage for name in ("s0r0", "s0r1", "spare")] == [0, 0, 1]
+    finish_in_place(world, "s0r0", "s0r1")

@@ -10,7 +10,7 @@ import pytest
 from actors.steps.consensus.timeline import Returns
 from actors.steps.recovery.transfer_messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
 from actors.steps.shared import effects
-from actors.steps.shared.events import ShardsLost
+from actors.steps.shared.events import Applied, CheckpointUnusable, ShardsLost, ShardsReady, StateRestored
 from actors.steps.shared.hooks import DecisionChange
 from tests.actors.steps.member.holder import Holder
 from tests.actors.steps.recovery.giving import average_offer, give, update
@@ -97,6 +97,56 @@ def test_shards_that_are_being_loaded_are_built_again_after_a_rollback(state: An
     """No one could say whether it came before or after the return."""
     one = returned(held, ((5, 3),), state=state)
     assert restarts(one) == 1 and one.context.held.commit == -1 and one.context.held.applying is None
+
+
+def with_snapshots(one: Holder) -> None:
+    one.context.saved.snapshots = frozenset({(0, 2), (0, 3)})
+
+
+def test_on_a_cluster_the_same_shards_load_the_earlier_commit() -> None:
+    one = returned(5, ((5, 3),), state=with_snapshots, is_supervised=True)
+    one.context.everyone.slot_begun()
+    assert one.context.held.built and not restarts(one)
+    assert wanted(one.context, effects.LoadSnapshot) == [effects.LoadSnapshot(0, 3)]
+
+
+def test_an_update_that_a_rollback_has_overtaken_ends_before_the_load_and_counts_for_nothing() -> None:
+    def updating(one: Holder) -> None:
+        with_snapshots(one)
+        one.context.held.applying = update(4)
+
+    one = returned(3, ((4, 3),), state=updating, is_supervised=True)
+    one.context.everyone.slot_begun()
+    assert not one.context.ready and not wanted(one.context, effects.LoadSnapshot)
+    one.tell(Applied(3, "abandoned"))
+    assert one.context.held.commit == -1
+    assert wanted(one.context, effects.LoadSnapshot) == [effects.LoadSnapshot(0, 3)]
+
+
+@pytest.mark.parametrize("late", [StateRestored(3, "abandoned"), CheckpointUnusable(0, 3, "gone")])
+def test_a_second_rollback_ignores_the_answer_to_the_first_load(late: Any) -> None:
+    one = returned(5, ((5, 3),), state=with_snapshots, is_supervised=True)
+    one.context.everyone.slot_begun()
+    first = one.context.decision
+    one.context.paxos.decision = replace(first, step=2, rollbacks=(*first.rollbacks, (3, 2)))
+    one.context.everyone.decided(DecisionChange(first, one.context.view, one.context.decision))
+    one.context.everyone.slot_begun()
+    one.tell(late)
+    assert (one.context.held.commit, one.context.held.restoring) == (-1, True)
+    one.tell(StateRestored(2, "right"))
+    assert one.context.ready and not restarts(one)
+    assert [load.commit for load in wanted(one.context, effects.LoadSnapshot)] == [3, 2]
+
+
+@pytest.mark.parametrize("is_built", [True, False])
+def test_shards_without_the_pretrained_weights_are_replaced_for_a_return_to_the_start(is_built: bool) -> None:
+    def without_weights(one: Holder) -> None:
+        one.context.held.initial = False
+
+    one = returned(-1, ((STEP, 0),), state=without_weights, built=is_built, is_supervised=True)
+    if not is_built:
+        one.tell(ShardsReady("", 1, True, 3, 5, initial=False))
+    assert restarts(one) == 1
 
 
 def test_shards_that_are_being_built_are_not_built_twice() -> None:
