@@ -6,16 +6,13 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Sequence
 from dataclasses import replace
 
 import grpc
 import ray
-from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
-from actors.interface.shard_needs import ShardNeeds
 from actors.interface.status import MeshStatus, RunPhase
 from actors.interface.tracebacks import worker_raised
 from actors.participant.storage.state_dir import owner_folder
@@ -26,10 +23,11 @@ from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.cluster.machines import NODE_ID, Machine, NoRoomError, describe, machines, reserve, room_for
+from orchestrator.run.cluster.machines import Machine, NoRoomError, describe, machines, room_for
 from orchestrator.run.cluster.memory_check import RecomputingNeededError, TooLittleMemoryError
 from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
+from orchestrator.run.elastic.demand import Demand
 from orchestrator.run.elastic.growth import Growth, is_absent
 from orchestrator.run.elastic.holds import Holds, vacated
 from orchestrator.run.elastic.layouts import Layouts
@@ -49,6 +47,7 @@ from orchestrator.run.elastic.observation import (
     Start,
     StopForRestart,
 )
+from orchestrator.run.elastic.probes import HeadProbe, RayletProbe
 from orchestrator.run.elastic.recovery import Recovery
 from orchestrator.run.elastic.restart import fitted, with_room_seen
 from orchestrator.run.elastic.smaller_layouts import full_layout, why_stages_are_fixed
@@ -120,10 +119,10 @@ class Supervisor:
         self._stopping_since: float | None = None
         self._launched: RunConfig | None = None
         """The config of this driver's newest launch, with what it had to change to fit the memory."""
-        self._raylets = _Raylets()
+        self._raylets = RayletProbe()
         self._machines: list[Machine] = []
         """With the room that is held for the run."""
-        self._head = _PatientHead()
+        self._head = HeadProbe()
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
         """The participants without room, and since when."""
@@ -470,105 +469,3 @@ def _state(polled: PolledParticipant, now: float) -> ParticipantState:
         end_reason=polled.end_reason,
         is_at_fault=answer is not None and answer.is_at_fault,
     )
-
-
-# Tells Ray's autoscaler how many further participants a run wants.
-#
-# `request_resources` would replace the requests of other jobs, and would keep nodes running after this driver's death.
-# Placement groups that wait do neither.
-
-MAX_GROUPS = 64
-"""The most participants that are asked for at a time. Ray tries each waiting group again and again."""
-
-
-class Demand:
-    """One waiting placement group for each participant that has no room. `needs` are those of one participant."""
-
-    def __init__(self, needs: ShardNeeds) -> None:
-        self._needs = needs
-        self._groups: list[PlacementGroup] = []
-        self._nodes: frozenset[str] = frozenset()
-
-    def set(self, participants: int, nodes: Collection[str]) -> None:
-        """Ask for room beside these nodes. A group on one of them could take the room of a participant that restarts.
-
-        A group that Ray has placed on a new node gives that room back here.
-        """
-        if frozenset(nodes) != self._nodes:
-            self._shrink(0)
-            self._nodes = frozenset(nodes)
-        self._shrink(participants)
-        elsewhere = {NODE_ID: f"!in({','.join(sorted(self._nodes))})"}
-        while len(self._groups) < min(participants, MAX_GROUPS):
-            self._groups.append(reserve(self._needs, elsewhere))
-
-    def clear(self) -> None:
-        """Ask for nothing."""
-        self._shrink(0)
-
-    def _shrink(self, count: int) -> None:
-        while len(self._groups) > count:
-            with contextlib.suppress(ray.exceptions.RayError):
-                remove_placement_group(self._groups.pop())
-
-
-class _PatientHead:
-    """Asks for the cluster's machines in a thread, so that the driver can still report a silent head."""
-
-    def __init__(self) -> None:
-        self._known: list[Machine] = []
-        self._asked: Future[list[Machine]] | None = None
-
-    def machines(self, *, may_be_old: bool) -> list[Machine]:
-        """Return the answer, or the one before it if that suffices and the head is late. Raises RayError."""
-        if self._asked is None or not may_be_old:
-            self._asked = Future()
-            threading.Thread(target=self._ask, args=(self._asked,), name="ask-head", daemon=True).start()
-        if wait([self._asked], ANSWER_S if may_be_old else None).done:
-            answer = self._asked
-            self._asked = None
-            self._known = answer.result()
-        return self._known
-
-    @staticmethod
-    def _ask(answer: Future[list[Machine]]) -> None:
-        try:
-            answer.set_result(machines())
-        except Exception as error:  # the driver's own thread raises it
-            answer.set_exception(error)
-
-
-# Tells a silent node from a busy participant, so that gossip can give up on the first within about two seconds.
-#
-# Gossip alone has to allow for a process that pauses. The raylet is another process, so its silence is the node's.
-
-ANSWER_S = 1.0
-HEALTH_CHECK = "/grpc.health.v1.Health/Check"
-"""What Ray's head calls, too. Any answer shows that the raylet lives."""
-
-
-class _Raylets:
-    """Asks the raylets of suspected nodes, in the background."""
-
-    def __init__(self) -> None:
-        self._asked: set[str] = set()
-        self._results: dict[str, grpc.StatusCode] = {}
-
-    def errors(self, suspected: Mapping[str, str]) -> dict[str, grpc.StatusCode]:
-        """Return node -> how its raylet has failed the last question. `suspected`: id -> the raylet's address."""
-        for node in set(self._results).difference(suspected):
-            self._results.pop(node, None)
-        for node in suspected.keys() - self._asked:
-            self._asked.add(node)
-            threading.Thread(target=self._ask, args=(node, suspected[node]), name="ask-raylet", daemon=True).start()
-        return {node: status for node, status in dict(self._results).items() if status != grpc.StatusCode.OK}
-
-    def _ask(self, node: str, address: str) -> None:
-        status = grpc.StatusCode.OK
-        with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-            try:
-                channel.unary_unary(HEALTH_CHECK)(b"", timeout=ANSWER_S)
-            except grpc.RpcError as error:
-                status = error.code()
-        self._results[node] = status
-        self._asked.discard(node)
