@@ -56,7 +56,7 @@ _HASH_BYTES = 16
 
 
 class AcceptorFileError(Exception):
-    """What can be wrong with an acceptor file; the message names the file.
+    """What can be wrong with an acceptor file; the message names the file or its folder.
 
     AcceptorFileError
      ├── AcceptorStaleError   it cannot be replaced, and holds an older state or none
@@ -115,7 +115,8 @@ class AcceptorFile:
         try:
             self._write(self._path, _STATE, replace(state, view_changes=others))
         except (OSError, WireError) as error:
-            raise AcceptorStaleError(f"{self._path} cannot be written: {error}") from None
+            why = getattr(error, "strerror", None) or error
+            raise AcceptorStaleError(f"{self._path.parent} cannot be written: {why}") from None
         self._written = written & changes.keys()
         large = [one.roster.digest for one in _decisions(state) if not one.travels_whole()]
         needed = {digest for one in large for digest in self._chains.get(one, ())}
