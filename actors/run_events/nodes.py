@@ -21,7 +21,7 @@ class ParticipantSilent(RunEvent):
 
     silent: str
     node: str
-    template = "{silent} on node {node} no longer answers. The others have taken over its work"
+    template = "{silent} on node {node} no longer answers. The run has given up on it"
 
 
 @event("node", Severity.WARNING)

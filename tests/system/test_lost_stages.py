@@ -54,6 +54,7 @@ def test_the_survivor_stays_through_a_death_and_a_warning_without_a_shared_folde
             assert not run.events("RunRestarted")
             assert run.stop_and_compare()["totals"]["steps_lost"] == step - commit
             assert f"went back to the state before step {commit + 1}" in run.text
+            assert "no step is lost" in run.text
 
 
 def test_the_bias_of_a_mixture_returns_with_its_snapshot(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 
@@ -11,6 +12,8 @@ import grpc
 from orchestrator.run.cluster.machines import Machine, machines
 
 ANSWER_S = 1.0
+REFUSAL_S = 0.05
+"""The first question to a raylet is awaited for this long, so that a refusal counts in the same poll."""
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 """What Ray's head calls, too. Any answer shows that the raylet lives."""
 
@@ -55,9 +58,13 @@ class RayletProbe:
         """Return node -> how its raylet has failed the last question. `suspected`: id -> the raylet's address."""
         for node in set(self._results).difference(suspected):
             self._results.pop(node, None)
+        waits_until = time.monotonic() + REFUSAL_S
         for node in suspected.keys() - self._asked:
             self._asked.add(node)
-            threading.Thread(target=self._ask, args=(node, suspected[node]), name="ask-raylet", daemon=True).start()
+            asking = threading.Thread(target=self._ask, args=(node, suspected[node]), name="ask-raylet", daemon=True)
+            asking.start()
+            if node not in self._results:
+                asking.join(max(0.0, waits_until - time.monotonic()))
         return {node: status for node, status in dict(self._results).items() if status != grpc.StatusCode.OK}
 
     def _ask(self, node: str, address: str) -> None:

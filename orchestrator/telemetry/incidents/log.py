@@ -223,10 +223,11 @@ class Pauses:
 
     def _rollback(self, step: int, commit: int) -> str:
         stages = ", ".join(map(str, self._lost_stages))
+        if step == commit:
+            return f"Stage {stages} continues from the saved state of step {commit}; no step is lost"
         why = f"No machine had the newest state of stage {stages}, so the run" if stages else "The run"
         steps = f"step {step} is" if step == commit + 1 else f"steps {commit + 1} to {step} are"
-        repeated = f"; {steps} trained again" if step > commit else ""
-        return f"{why} went back to the state before step {commit + 1}{repeated}"
+        return f"{why} went back to the state before step {commit + 1}; {steps} trained again"
 
     def advance(self, now: float, committed: bool) -> None:
         """Show a pause that lasts, and end it with the next commit."""
