@@ -227,6 +227,17 @@ def test_only_a_limit_that_the_user_has_set_keeps_a_surplus_replica_from_the_sta
     world.world.close()
 
 
+def test_a_run_whose_surplus_replica_must_not_move_is_restarted_in_the_end(tmp_path, monkeypatch):
+    def without_moves(spec):
+        return replace(spec, layout=replace(spec.layout, rebalance=False))
+
+    monkeypatch.setattr(recovery, "STUCK_S", 20.0)
+    world = trained(tmp_path, 2, 2, to=3, amend=without_moves)
+    strike(world, "kill-pod", "s1r0", "s1r1")
+    until(world, lambda: world.recovery.why_restarting)
+    assert world.play([]).members == [0, 1]
+
+
 @pytest.mark.parametrize(("snapshot_interval", "newest"), [(3, 6), (4, 5)])
 def test_the_newer_of_a_copied_snapshot_and_a_checkpoint_is_taken(tmp_path, snapshot_interval, newest):
     world = trained(tmp_path, 3, to=7, nodes=4, local_snapshot_interval=snapshot_interval)

@@ -161,9 +161,8 @@ class Recovery:
         return any(one.phase == RunPhase.PAUSED and one.view == self._view for one in members)
 
     def _waits_for_node(self, living: Sequence[ParticipantState]) -> bool:
-        """Whether more stages have no participant than newcomers are without a stage."""
-        empty = set(self.lost_stages) - {one.stage for one in living}
-        return len(empty) > sum(one.stage < 0 for one in living)
+        """Whether a stage is lost, and the participants are too few for a restart to bring it back."""
+        return bool(self.lost_stages) and len(living) < self._stages - len(self._guests)
 
     def _without_stages(self, now: float, lost: Sequence[int], *, has_culprit: bool) -> Iterator[Action]:
         """An error that has begun with one participant may be that of its node, such as a broken GPU."""
