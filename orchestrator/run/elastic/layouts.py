@@ -115,7 +115,9 @@ class Layouts:
 
     @property
     def _step_s(self) -> float:
-        return statistics.median_low(self._step_times) if self._step_times else 0.0
+        if self._step_times:
+            return statistics.median_low(self._step_times)
+        return 0.0 if self._newest is None else self._newest.seconds
 
     def give_up_untried(self) -> bool:
         """A launch has failed. Return whether it is a smaller one without a step, which is then not tried again."""

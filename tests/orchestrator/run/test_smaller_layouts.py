@@ -112,6 +112,16 @@ def test_a_smaller_layout_that_fails_before_its_first_step_is_not_tried_again():
     assert layouts.smaller_launch(300, machines, config).layout.stages == 3
 
 
+def test_a_driver_that_has_seen_only_one_step_does_not_give_up_many_for_nothing():
+    machines = [Machine("node", 8, 1, 8, 1, str(number)) for number in range(3)]
+    memory = SimpleNamespace(of=lambda now, nodes: dict.fromkeys(nodes, FreeMemory(100 * GIB, (80 * GIB,))))
+    layouts = Layouts(config_of(), ShardNeeds(1, 1.0, 1.0), memory, lambda event: None)
+    layouts.note_step(0, SimpleNamespace(step=700, seconds=10.0))  # it has attached to a run that stands still
+    layouts.note_room(0, machines)
+    assert layouts.why_shrink(1000, machines, steps_to_repeat=0)
+    assert not layouts.why_shrink(1000, machines, steps_to_repeat=300)
+
+
 def test_the_report_draws_only_the_stages_that_the_run_has_now():
     def launch(time, *cuts):
         return [
