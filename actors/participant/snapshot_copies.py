@@ -38,6 +38,10 @@ MAX_FAILURES = 3
 """A snapshot is given up after this many failures to fetch or load it."""
 SPARE_BYTES = 16 << 20
 """A copy leaves this much of the disk free, beside room for the largest snapshot. A full disk cannot store votes."""
+FEW_PEERS = 8
+PAUSE_PER_PEER_S = 0.001
+"""The pause between two plans, for each peer beyond `FEW_PEERS`. All of them announce each snapshot, and a plan for 64
+stages takes milliseconds. Without a pause, plans would fill the event loop."""
 LOOK_S = 0.05
 """The time between two looks at whether a snapshot is off the node."""
 
@@ -167,6 +171,8 @@ class SnapshotCopies:
                     await self._list()
                 self._replan()
                 await self._delete(self._plan.delete)
+            if (further_peers := len(self._keeper.peers) - FEW_PEERS) > 0:
+                await asyncio.sleep(further_peers * PAUSE_PER_PEER_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ANNOUNCE_S / 3):
                     await self._woken.wait()
@@ -285,6 +291,9 @@ class SnapshotCopies:
                     self._shards.list_snapshots()
             else:
                 await asyncio.to_thread(copy.discard)  # freeing gigabytes takes a while
+        except OSError:
+            await asyncio.to_thread(copy.discard)
+            raise
         finally:
             self._transfer = None
             copy.discard()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import math
 from collections import Counter
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -169,6 +172,40 @@ def test_a_node_without_room_is_passed_over(one_keeper, monkeypatch):
         assert {stage for stage, _ in world.files("s1r0")} == {1}
         assert all(len(world.holders(stage, 6)) == 2 for stage in range(3))
         assert len(world.reported("SnapshotNotCopied")) == 1
+
+
+def test_a_copy_that_fills_the_disk_is_not_freed_by_the_event_loop(one_keeper, monkeypatch):
+    def write(copy, chunks):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def to_thread(function, *arguments, original=asyncio.to_thread, **options):
+        in_threads.append(getattr(function, "__name__", ""))
+        return original(function, *arguments, **options)
+
+    in_threads = []
+    monkeypatch.setattr(snapshot_copies.StateCopy, "write", write)
+    monkeypatch.setattr(asyncio, "to_thread", to_thread)
+    with Nodes(6, [1, 1], local_snapshot_interval=3) as world:
+        committed(world, 1)
+        assert world.reported("SnapshotNotCopied")
+        assert "discard" in in_threads
+
+
+def test_the_announcements_of_a_large_run_are_handled_together():
+    with Nodes(6, [1, 1], local_snapshot_interval=1000, steps=1000) as world:
+        world.until_safe(0)
+        home = world.named("s0r0")
+        copies = home.runtime.snapshot_copies
+        peers = [f"peer{number}" for number in range(64)]
+        for peer in peers:
+            home.inside(copies.handle, events.PeerUp(peer, peer, ""))
+        with mock.patch.object(copies._keeper, "plan", wraps=copies._keeper.plan) as plan:
+            for peer in peers:
+                home.inside(copies.handle, events.Received(peer, SnapshotsKept(peer)))
+                world.run(0.001)
+        assert 0 < plan.call_count < 8
+        world.run(0.1)
+        assert copies._keeper.spread.known_copies().nodes == 66
 
 
 def test_a_loss_in_the_middle_of_a_copy_returns_to_the_commit_before(one_keeper):
