@@ -223,9 +223,10 @@ class Run:
         with contextlib.suppress(FileNotFoundError), (self._folder / RUN_ID / "metrics.jsonl").open("rb") as journal:
             journal.seek(self._bytes_read)
             for line in journal:
-                if line.endswith(b"\n"):
-                    self._bytes_read += len(line)
-                    self.steps.append(_parse_step(line.decode()))
+                if not line.endswith(b"\n"):  # it is being written, and its rest would come as a line of its own
+                    break
+                self._bytes_read += len(line)
+                self.steps.append(_parse_step(line.decode()))
 
 
 @contextlib.contextmanager
