@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.interface.node_loss import LEASE_S
+from actors.interface.spec import MIN_TIMEOUT_S
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S
 from orchestrator.run.elastic import recovery
 from tests.effort import by_effort
@@ -166,3 +167,14 @@ def test_an_only_replica_with_a_broken_gpu_is_started_on_another_node(tmp_path):
     outcome = world.play([Happening(5, "error", (1,))])
     assert ["ECC error" in why for why, _ in outcome.restarts] == [True]
     assert {one.state.node for one in world.started.values()} == {"0", "2"}
+
+
+def test_a_surplus_replica_moves_as_soon_as_a_loss_has_halved_the_speed(tmp_path):
+    world = NodesWorld(3, tmp_path, 2, 3, steps=16, compute_s=0.1, num_microbatches=6)
+    while world.reached < 3:
+        world.tick()
+    lost = tuple(int(one.state.node) for one in world.started.values() if one.state.stage == 1)[:2]
+    began = world.now
+    outcome = world.play([Happening(0, "kill-pod", lost)])
+    assert outcome.members == [0, 0, 1, 1]
+    assert world.now - began < MIN_TIMEOUT_S["lan"]

@@ -30,7 +30,8 @@ RESERVED_GAIN = 1.02
 OPEN_GAIN = 1.05
 """Replaces `MIN_GAIN` in a run with flowing rounds and holders, where one replica is a small part of a stage."""
 GREAT_GAIN = 1.8
-"""A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured."""
+"""A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured. On a
+Ray cluster it need not wait for `STEADY_TIMEOUTS` either, since a lost node does not return."""
 
 # No replica moves until the members have stayed the same for this many steps, in which speeds are measured, and for
 # this many times the minimum timeout, in which a member that was lost for a moment returns.
@@ -98,7 +99,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     spares = set(context.decision.spares)
     members = [member for member in context.view.members if member.peer_id not in spares]
     quiet = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
-    if not (setup.rebalance and quiet) or pending(context) or len(workers) < len(members):
+    if not (setup.rebalance and (quiet or setup.is_supervised)) or pending(context) or len(workers) < len(members):
         return None
     members = [member for member in members if member.peer_id not in without_work]
     speeds: dict[int, dict[str, float]] = {stage: {} for stage in range(setup.stages)}
@@ -121,7 +122,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     if context.recovery.moves_only_contributors:
         may = {peer: stages for peer, stages in may.items() if is_contributor(context, peer)}
     move = best_move(speeds, may, min_gain)
-    if move is None or context.step - context.times.changed_step >= STEADY_STEPS:
+    if move is None or (quiet and context.step - context.times.changed_step >= STEADY_STEPS):
         return move
     sure = all(context.speeds.measured(member.peer_id) for member in members)
     return move if sure and move.after >= GREAT_GAIN * move.before else None
