@@ -304,6 +304,8 @@ class MeshStatus:
     """The commit of that checkpoint."""
     snapshot_commit: int = field(default=-1, kw_only=True)
     """On a Ray cluster: the newest commit of which some node has a snapshot for each stage; -1 without one."""
+    has_outlasted_warning: bool = field(default=False, kw_only=True)
+    """On a Ray cluster: whether a warned stage has saved `commit` in a snapshot, from which a newcomer can go on."""
     fewest_people: int = 0
     """The fewest groups that together have held every layer; 0 if even all of them have not."""
     relays: tuple[str, ...] = ()

@@ -61,6 +61,8 @@ class SnapshotsKept:
     """Its files of that commit and of later ones, of any stage."""
     unusable: tuple[KeptSnapshot, ...] = ()
     """The snapshots that it could not get intact, or could not load. Nobody counts on them."""
+    warned: Place = NO_PLACE
+    """The newest commit that it knows to have been saved by a stage whose replicas were all leaving."""
 
 
 def wanted_nodes(stage_bytes: int, replica_nodes: int) -> int:
@@ -107,6 +109,9 @@ class SnapshotSpread:
         if is_complete:
             self.safe = max([self.safe, *(place for place in common if self._is_spread(place))])
         self.target = next((place for place in common if place > self.safe), None)
+        warned = [disk.warned for disk in disks.values() if is_current(disk.warned)]
+        warned += [place for stage in filter(self._is_ending, self._stages) for place in self._files[stage]]
+        self.warned = max(warned, default=NO_PLACE)
 
     def _by_stage(self) -> dict[int, list[SnapshotsKept]]:
         replicas = defaultdict(list)
@@ -233,4 +238,5 @@ class SnapshotSpread:
             nodes=len({disk.node for disk in self._disks.values()}),
             replica_nodes=tuple(map(self._replica_nodes, self._stages)),
             has_ending_stage=any(map(self._is_ending, self._stages)),
+            warned_commit=self.warned[1],
         )

@@ -122,7 +122,7 @@ class SnapshotKeeper:
         spread = self.spread = SnapshotSpread(disks, self._stage_bytes, self._is_current, is_complete=is_complete)
         # A file of a later timeline is from a rollback of which this participant has yet to hear.
         kept = spread.to_keep(state.stage, files) | {file for file in files if file.timeline > state.timeline}
-        self._own = _from_safe(replace(own, snapshots=tuple(sorted(kept))), spread.safe)
+        self._own = _from_safe(replace(own, snapshots=tuple(sorted(kept)), warned=spread.warned), spread.safe)
         load = spread.to_load(state.stage, state.step) if state.needs_copy else None
         wanted = [snapshot for snapshot in spread.to_copy(self._me) if not _writes_itself(state, snapshot)]
         here = {(file.stage, file.place) for file in files}

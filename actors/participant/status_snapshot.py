@@ -72,6 +72,7 @@ def describe_run(
     changes = protocol.context.proofs.view_changes if protocol else ()
     saved = protocol.context.decision.newest_checkpoint if protocol else NO_CHECKPOINT
     copied = protocol.context.saved.copies.newest_common(protocol.context.step) if protocol else None
+    is_rescued = protocol is not None and protocol.context.saved.copies.has_outlasted_warning(protocol.context.step)
     links = tuple(
         LinkStatus(
             link.name,
@@ -126,6 +127,7 @@ def describe_run(
         away=_away(spec, core, protocol),
         without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
         snapshot_commit=-1 if copied is None else copied,
+        has_outlasted_warning=is_rescued,
         checkpoint=None if saved == NO_CHECKPOINT else saved,
         has_begun=protocol is not None and protocol.started,
         copies=kept[1] if kept else (),

@@ -41,7 +41,7 @@ from orchestrator.run.elastic import observation as do
 from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
 from orchestrator.run.elastic.recovery import Recovery
-from orchestrator.run.elastic.resizing import Resizing, Size
+from orchestrator.run.elastic.resizing import Resizing, Size, setback
 from orchestrator.testing.home import DOWN
 from tests.worlds.months.disks import failing_disks
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
@@ -456,9 +456,9 @@ class NodesWorld:
         best = self._best_size(places)
         stages = self.resizing.size.stages
         if self.recovery.lost_stages:
-            saved = status.checkpoint[1] if status.checkpoint else self.spec.checkpoint.first_commit
-            repeated_s = max(0, status.snapshot_commit - saved) * step_s
-            if best and best.stages < stages and self.resizing.should_shrink(self.now, best, repeated_s):
+            cost = setback(status, self.spec.checkpoint.first_commit)
+            may_shrink = best and best.stages < stages and not cost.obstacle
+            if may_shrink and self.resizing.should_shrink(self.now, best, cost.steps * step_s):
                 self.recovery.restart(self.now, "No node has come", save=False)
         elif stages < self.spec.layout.stages:
             remaining_s = (status.total_steps - status.commit) * step_s
@@ -639,13 +639,16 @@ def one(seed):
     if seed % 2:
         size |= {"local_snapshot_interval": 10, "unset": ["train.local_snapshot_interval"]}
     with tempfile.TemporaryDirectory() as folder:
-        outcome = NodesWorld(seed, folder, stages, replicas, most, slots, **size).play(happenings)
+        world = NodesWorld(seed, folder, stages, replicas, most, slots, **size)
+        world.fewest_stages = rng.randint(1, stages)
+        outcome = world.play(happenings)
     if (is_warned or has_survivors) and (outcome.steps_repeated or any(lost for _, lost in outcome.restarts)):
         raise AssertionError(f"seed {seed}: steps are lost: {outcome.steps_repeated} in place, and {outcome.restarts}")
     if has_survivors and outcome.restarts:
         raise AssertionError(f"seed {seed}: survivors are restarted: {outcome.restarts}")
     reached = {f"restart: {why.translate(str.maketrans('123456789', 'N' * 9))}" for why, _ in outcome.restarts}
     reached |= {f"a loss during a {moment}" for moment in outcome.moments}
+    reached |= {"fewer stages"} if min(outcome.stages) < stages else set()
     reached |= {"a rollback in place"} if outcome.steps_repeated else set()
     return Counter({*reached, *(type(event).__name__ for event in outcome.events)})
 

@@ -204,6 +204,18 @@ def test_a_snapshot_keeps_the_newest_step_if_the_checkpoint_is_too_slow_for_the_
     assert finish_in_place(world, "s0r0", "s2r0", after=[Happening(10, "add")]) == ()
 
 
+@pytest.mark.parametrize(("kind", "stages"), [("drain", [3]), ("kill-pod", [3, 2])])
+def test_fewer_stages_never_cost_the_steps_that_a_warning_has_saved(tmp_path, monkeypatch, kind, stages):
+    world = trained(tmp_path, 3, to=2, further=4, local_snapshot_interval=1)
+    world.fewest_stages = 2
+    with monkeypatch.context() as slow_store:
+        slow_store.setattr(SimulatedShards, "_save_part", lambda *arguments: asyncio.Event().wait())
+        strike(world, kind, "s1r0", seconds=9.0)
+        until(world, lambda: world.nodes[1].is_off)
+    outcome = world.play([Happening(150, "add")])
+    assert (outcome.stages, outcome.steps_repeated) == (stages, 0)
+
+
 def test_without_checkpoints_a_warned_last_replica_goes_once_its_snapshot_is_on_another_node(tmp_path):
     world = trained(tmp_path, 2, to=2, further=4, local_snapshot_interval=100, amend=without_checkpoints)
     strike(world, "drain", "s1r0", seconds=9.0)

@@ -19,10 +19,19 @@ class KnownCopies:
     """For each stage, the nodes that have a replica of it, and stay."""
     has_ending_stage: bool = False
     """Whether some stage has only replicas that leave."""
+    warned_commit: int = -1
+    """The newest commit that such a stage has saved, also if its replicas have gone since."""
 
     def commits_of(self, stage: int) -> frozenset[int]:
         """Return the commits that a participant of this stage can fetch."""
         return self.commits[stage] if 0 <= stage < len(self.commits) else frozenset()
+
+    def has_outlasted_warning(self, step: int) -> bool:
+        """Whether a warned stage has saved this commit, and every stage still has it, in a replica or a snapshot."""
+        if step != self.warned_commit:
+            return False
+        stages = zip(self.replica_nodes, self.commits, strict=True)
+        return self.has_ending_stage or all(nodes or step in commits for nodes, commits in stages)
 
     def newest_common(self, step: int) -> int | None:
         """Return the newest commit up to `step` of which every stage has a snapshot; None without one."""

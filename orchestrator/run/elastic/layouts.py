@@ -16,7 +16,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.cluster.machines import Machine, room_for
 from orchestrator.run.elastic.node_memory import NodeMemory
-from orchestrator.run.elastic.resizing import Resizing, Size
+from orchestrator.run.elastic.resizing import Resizing, Setback, Size
 from orchestrator.run.elastic.smaller_layouts import (
     fastest_smaller,
     full_layout,
@@ -134,12 +134,16 @@ class Layouts:
             self._obstacle = ""
         return places
 
-    def why_shrink(self, now: float, nodes: Sequence[Machine], steps_to_repeat: int) -> str:
+    def why_shrink(self, now: float, nodes: Sequence[Machine], setback: Setback) -> str:
         """Return why participants that wait for a lost stage should stop; empty if they should wait on."""
         if room_for(nodes, self._needs) >= self.rule.size.stages:
+            self._obstacle = ""
+            return ""
+        if setback.obstacle:
+            self._note_obstacle(now, setback.obstacle)
             return ""
         smaller = self._smaller(now, nodes)
-        if smaller is None or not self.rule.should_shrink(now, smaller, steps_to_repeat * self._step_s):
+        if smaller is None or not self.rule.should_shrink(now, smaller, setback.steps * self._step_s):
             return ""
         return f"A stage is lost, and no node has come for it in {self.rule.waited_s(now):.0f} s"
 
@@ -169,11 +173,14 @@ class Layouts:
         if isinstance(found, Size):
             self._obstacle = ""
             return found
-        has_just_failed = self.rule.size.stages < self._fewest_stages
-        if found and found != self._obstacle and (has_just_failed or self.rule.waited_s(now) >= TELL_AFTER_S):
-            self._obstacle = found
-            self._report(StagesKept(found))
+        self._note_obstacle(now, found)
         return None
+
+    def _note_obstacle(self, now: float, why: str) -> None:
+        has_just_failed = self.rule.size.stages < self._fewest_stages
+        if why and why != self._obstacle and (has_just_failed or self.rule.waited_s(now) >= TELL_AFTER_S):
+            self._obstacle = why
+            self._report(StagesKept(why))
 
     def _search(self, now: float, nodes: Sequence[Machine]) -> Size | str:
         """Return the fastest smaller layout, or why there is none, or nothing while that is unknown."""

@@ -13,6 +13,8 @@ import statistics
 from collections import deque
 from dataclasses import dataclass
 
+from actors.interface.status import MeshStatus
+
 REMEMBERED_WAITS = 16
 MIN_WAITS = 2
 """The number of comparable waits from which the next one is predicted."""
@@ -31,6 +33,25 @@ class Size:
     stages: int
     speed: float
     """Its estimated speed. The user's layout with one replica of each stage has 1."""
+
+
+@dataclass(frozen=True)
+class Setback:
+    """What a run with a lost stage would give up. A newcomer continues from snapshots, but other stages cannot."""
+
+    steps: int = 0
+    """The steps that only other stages would repeat."""
+    obstacle: str = ""
+    """Why it must not give them up; empty if it may."""
+
+
+def setback(status: MeshStatus, first_commit: int) -> Setback:
+    """Return what a restart from the newest checkpoint would cost a launch that has begun with `first_commit`."""
+    saved = status.checkpoint[1] if status.checkpoint else first_commit
+    if status.has_outlasted_warning and status.commit > saved:
+        obstacle = f"a warned node has saved step {status.commit} only in a snapshot, which needs the same stages"
+        return Setback(status.commit - saved, obstacle)
+    return Setback(max(0, status.snapshot_commit - saved))
 
 
 class Resizing:

@@ -49,6 +49,7 @@ from orchestrator.run.elastic.observation import (
 )
 from orchestrator.run.elastic.probes import HeadProbe, RayletProbe
 from orchestrator.run.elastic.recovery import Recovery
+from orchestrator.run.elastic.resizing import setback
 from orchestrator.run.elastic.restart import fitted, with_room_seen
 from orchestrator.run.elastic.smaller_layouts import full_layout, why_stages_are_fixed
 from orchestrator.run.ending.errors import (
@@ -256,9 +257,7 @@ class Supervisor:
         if status is None:
             return
         if self._recovery.lost_stages:
-            saved = status.checkpoint[1] if status.checkpoint else self._config.checkpoint.first_commit
-            # A newcomer could continue from the snapshots, but other stages need a checkpoint.
-            if why := layouts.why_shrink(now, nodes, max(0, status.snapshot_commit - saved)):
+            if why := layouts.why_shrink(now, nodes, setback(status, self._config.checkpoint.first_commit)):
                 self._recovery.restart(now, why, save=False)
         elif layouts.is_smaller and status.phase == RunPhase.TRAINING:
             # Without an answer from each stage, the last checkpoint might not be completed.

@@ -15,6 +15,7 @@ from orchestrator.config.loading import as_yaml, from_yaml
 from orchestrator.run.cluster.machines import Machine
 from orchestrator.run.elastic.holds import vacated
 from orchestrator.run.elastic.layouts import Layouts
+from orchestrator.run.elastic.resizing import Setback, setback
 from orchestrator.run.elastic.smaller_layouts import fastest_smaller, full_layout, why_stages_are_fixed, with_stages
 from orchestrator.run.preparation.continued_config import _continued, load_for
 from orchestrator.telemetry.page.mesh_picture import of_newest_layout
@@ -118,8 +119,22 @@ def test_a_driver_that_has_seen_only_one_step_does_not_give_up_many_for_nothing(
     layouts = Layouts(config_of(), ShardNeeds(1, 1.0, 1.0), memory, lambda event: None)
     layouts.note_step(0, SimpleNamespace(step=700, seconds=10.0))  # it has attached to a run that stands still
     layouts.note_room(0, machines)
-    assert layouts.why_shrink(1000, machines, steps_to_repeat=0)
-    assert not layouts.why_shrink(1000, machines, steps_to_repeat=300)
+    assert layouts.why_shrink(1000, machines, Setback(0))
+    assert not layouts.why_shrink(1000, machines, Setback(300))
+
+
+def test_a_run_says_that_it_keeps_its_stages_for_the_steps_that_a_warning_has_saved():
+    machines = [Machine("node", 8, 1, 8, 1, str(number)) for number in range(3)]
+    memory = SimpleNamespace(of=lambda now, nodes: dict.fromkeys(nodes, FreeMemory(100 * GIB, (80 * GIB,))))
+    events = []
+    layouts = Layouts(config_of(), ShardNeeds(1, 1.0, 1.0), memory, events.append)
+    layouts.note_room(0, machines)
+    status = SimpleNamespace(commit=7, checkpoint=(0, 5), snapshot_commit=4, has_outlasted_warning=True)
+    assert not any(layouts.why_shrink(now, machines, setback(status, 0)) for now in (1000, 2000))
+    assert [type(event).__name__ for event in events] == ["StagesKept"]
+    assert "has saved step 7 only in a snapshot" in layouts.remark
+    status.checkpoint = (0, 7)
+    assert layouts.why_shrink(3000, machines, setback(status, 0))
 
 
 def test_the_report_draws_only_the_stages_that_the_run_has_now():
