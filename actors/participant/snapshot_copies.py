@@ -14,6 +14,7 @@ from actors.keeping.snapshot_keeper import ANNOUNCE_S, OwnState, Plan, SnapshotK
 from actors.participant.keeping_driver import FileChunks
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopyDamaged
+from actors.run_events.parameters import StateNotStored
 from actors.run_events.storage import SnapshotNotCopied
 from actors.shards.supervisor import ShardSupervisor
 from actors.steps.recovery.chunk_fetch import Chunking, ChunkRequests, page
@@ -36,6 +37,9 @@ RETRY_S = 0.25
 """The pause after a copy that was not completed."""
 MAX_FAILURES = 3
 """A snapshot is given up after this many failures to fetch or load it."""
+REPLACEMENT_S = 120.0
+"""A participant whose disk refuses the snapshot of its own stage waits this long to be replaced. It then gives that
+snapshot up, so that the run returns to a checkpoint in place, before its driver restarts it."""
 SPARE_BYTES = 16 << 20
 """A copy leaves this much of the disk free, beside room for the largest snapshot. A full disk cannot store votes."""
 FEW_PEERS = 8
@@ -109,6 +113,8 @@ class SnapshotCopies:
         self._wrong_senders: dict[KeptSnapshot, set[str]] = {}
         """The snapshots that have arrived damaged -> the providers that are known to be the cause."""
         self._problem = ""
+        self._refused_since: float | None = None
+        """Since when the disk has refused the snapshots for which the run waits."""
 
     # Events
 
@@ -180,6 +186,8 @@ class SnapshotCopies:
     def _replan(self) -> None:
         self._state = self._own_state()
         plan = self._plan = self._keeper.plan(self._now(), self._state, sorted(self._files))
+        if self._context.ready:
+            self._refused_since = None
         for effect in plan.messages:
             self._send(effect.to, effect.message, ())
         if plan.fetch:
@@ -355,11 +363,19 @@ class SnapshotCopies:
 
     def _not_written(self, snapshot: KeptSnapshot, problem: str) -> None:
         self._keeper.disk_failed(self._now())
-        if snapshot == self._plan.load:  # no other keeper can do that in its place
-            self._failed(snapshot)
-        if not self._problem:
+        if snapshot == self._plan.load:
+            self._not_loadable(snapshot, problem)
+        elif not self._problem:
             self._report(SnapshotNotCopied(self._spec.name, snapshot.stage, problem))
         self._problem = problem
+
+    def _not_loadable(self, snapshot: KeptSnapshot, problem: str) -> None:
+        """The snapshot is intact, so another node should take this stage. The report makes the driver look for one."""
+        if self._refused_since is None:
+            self._refused_since = self._now()
+            self._report(StateNotStored(self._spec.name, snapshot.commit, problem))
+        elif self._now() - self._refused_since >= REPLACEMENT_S:
+            self._failed(snapshot)
 
     def _failed(self, snapshot: KeptSnapshot) -> None:
         self._failures[snapshot] += 1

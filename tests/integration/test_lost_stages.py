@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.participant import snapshot_copies
 from orchestrator.run.elastic import recovery
 from orchestrator.testing.shards import SimulatedShards
 from sharding.plan.steering import MODEL_SHARE
@@ -255,6 +256,24 @@ def test_the_newer_of_a_copied_snapshot_and_a_checkpoint_is_taken(tmp_path, snap
     world = trained(tmp_path, 3, to=7, nodes=4, local_snapshot_interval=snapshot_interval)
     strike(world, "kill-pod", "s1r0")
     assert finish_in_place(world, "s0r0", "s2r0") == ((7, newest),)
+
+
+@pytest.mark.parametrize("lost_at", [3, 4], ids=["at the snapshot", "after it"])
+@pytest.mark.parametrize(("spare_at", "newest"), [(0, 3), (50, 3), (None, 0)])
+def test_a_newcomer_with_a_full_disk_costs_the_snapshot_only_if_no_other_node_comes(
+    tmp_path, monkeypatch, lost_at, spare_at, newest
+):
+    def free_bytes(folder):
+        on_full_node = [name for name, one in world.started.items() if one.state.node == "3"]
+        return 0 if set(on_full_node).intersection(folder.parts) else 1 << 40
+
+    world = trained(tmp_path, 3, to=lost_at, nodes=4, local_snapshot_interval=3, amend=without_checkpoints)
+    until(world, lambda: world.started["s0r0"].home.participant.context.saved.copies.safe_commit == 3)
+    monkeypatch.setattr(snapshot_copies, "free_bytes", free_bytes)
+    strike(world, "kill-pod", "s1r0")
+    until(world, lambda: "new0" in world.started)
+    returns = finish_in_place(world, "s0r0", "s2r0", after=[] if spare_at is None else [Happening(spare_at, "add")])
+    assert min((commit for _, commit in returns), default=3) == newest
 
 
 def test_a_process_that_restarts_keeps_its_stage(tmp_path):

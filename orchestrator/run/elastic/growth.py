@@ -147,8 +147,13 @@ class Growth:
         if len({one.stage for one in staying} - {-1}) >= (self._fewer_stages or self._stages):
             for node in self._health.sick:
                 self._avoided_until[node] = max(self._avoided_until.get(node, now), now + SICK_S)
+        has_other_node = bool(self.room(now, seen.nodes).keys() - self._health.sick.keys())
+        sizes = Counter(one.stage for one in staying)
         for one in staying:
-            if one.node in self._health.sick and one.name not in self._admitted and one.phase != RunPhase.STARTING:
+            is_unfit = one.node in self._health.sick and one.name not in self._admitted
+            # The only taker of a lost stage may still be able to load a checkpoint.
+            is_needed = one.stage >= 0 and sizes[one.stage] == 1 and not has_other_node
+            if is_unfit and not is_needed and one.phase != RunPhase.STARTING:
                 self._going.add(one.name)
                 yield Kill(one.name)
 
