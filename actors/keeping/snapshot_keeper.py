@@ -15,6 +15,9 @@ ANNOUNCE_S = 30.0
 """An announcement is repeated after this time, in case it was lost."""
 FULL_S = 60.0
 """After the disk has refused a copy, other participants keep this one's share for this long."""
+HUNG_S = 60.0
+HUNG_BYTES_PER_S = 100e6
+"""A disk hangs if one call takes longer than `HUNG_S`, and a further second for this many bytes of a stage's memory."""
 MAX_UNUSABLE = 8
 """A participant remembers this many snapshots that it could not use."""
 
@@ -73,6 +76,9 @@ class SnapshotKeeper:
         """The peers that may have missed it."""
         self._announce_at = -math.inf
         self._full_until = -math.inf
+        self.hung_s = HUNG_S + max(stage_bytes, default=0) / HUNG_BYTES_PER_S
+        """The time after which a disk that has not answered is passed over like a full one."""
+        self._saving_since: dict[Place, float] = {}
         self._unusable: deque[KeptSnapshot] = deque(maxlen=MAX_UNUSABLE)
         self.spread = SnapshotSpread({me: self._own}, stage_bytes, self._is_current)
         """As of the last plan."""
@@ -99,7 +105,7 @@ class SnapshotKeeper:
         self._announced[peer] = message
 
     def disk_failed(self, now: float) -> None:
-        """The disk has no room for a copy."""
+        """The disk has no room for a copy, or hangs."""
         self._full_until = now + FULL_S
 
     def give_up(self, snapshot: KeptSnapshot) -> None:
@@ -108,6 +114,9 @@ class SnapshotKeeper:
 
     def plan(self, now: float, state: OwnState, files: Sequence[KeptSnapshot]) -> Plan:
         """Return what follows from all that is known. `files` are the snapshots on this participant's disk."""
+        self._saving_since = {place: self._saving_since.get(place, now) for place in state.saving}
+        if now - min(self._saving_since.values(), default=now) >= self.hung_s:
+            self.disk_failed(now)
         own = replace(
             self._own,
             stage=state.stage,

@@ -201,9 +201,28 @@ class SnapshotCopies:
             self._known = known
             self._tell(events.CopiesChanged(known))
 
+    async def _on_disk[*Arguments, T](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Call the disk in a thread. That cannot be interrupted, so other keepers take over for as long as it hangs."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def overdue() -> None:
+            nonlocal timer
+            timer = loop.call_later(ANNOUNCE_S / 3, overdue)
+            self._keeper.disk_failed(self._now())
+            if self._plan.fetch:
+                self._not_written(self._plan.fetch[0], "its disk does not answer")
+            self._replan()
+
+        timer = loop.call_later(self._keeper.hung_s, overdue)
+        try:
+            return await asyncio.to_thread(function, *arguments)
+        finally:
+            timer.cancel()
+
     async def _list(self) -> None:
         self._is_listed = True
-        found = await asyncio.to_thread(self._read_folder)
+        found = await self._on_disk(self._read_folder)
         if needs_copy(self._context):  # shards delete what they cannot load, and it is then fetched again
             for snapshot in self._files - found:
                 self._failed(snapshot)
@@ -227,7 +246,7 @@ class SnapshotCopies:
 
         if snapshots:
             self._files.difference_update(snapshots)
-            await asyncio.to_thread(delete)
+            await self._on_disk(delete)
             if any(snapshot.stage == self._state.stage for snapshot in snapshots):
                 self._shards.list_snapshots()
 
@@ -284,23 +303,23 @@ class SnapshotCopies:
                 raise OSError(f"its disk has {free / 1e9:.1f} GB free, and needs {room / 1e9:.1f} GB")
             return StateCopy(path, SNAPSHOT_BLOCK_BYTES)
 
-        copy = await asyncio.to_thread(begin)
+        copy = await self._on_disk(begin)
         requests = ChunkRequests(Chunking(snapshot.size, SNAPSHOT_BLOCK_BYTES))
         transfer = _Transfer(snapshot, is_to_load, requests, self._now())
         transfer.dropped.update(self._wrong_senders.get(snapshot, ()))
         self._transfer = transfer
         try:
             if await self._download(transfer, copy) and await self._is_intact(transfer, copy):
-                await asyncio.to_thread(copy.finish)
+                await self._on_disk(copy.finish)
                 self._problem = ""
                 async with self._disk:
                     self._files.add(snapshot)
                 if snapshot.stage == self._context.me.stage:
                     self._shards.list_snapshots()
             else:
-                await asyncio.to_thread(copy.discard)  # freeing gigabytes takes a while
+                await self._on_disk(copy.discard)  # freeing gigabytes takes a while
         except OSError:
-            await asyncio.to_thread(copy.discard)
+            await self._on_disk(copy.discard)
             raise
         finally:
             self._transfer = None
@@ -336,7 +355,7 @@ class SnapshotCopies:
             transfer.woken.clear()
             if arrived := transfer.arrived:
                 transfer.arrived = {}
-                await asyncio.to_thread(copy.write, arrived)
+                await self._on_disk(copy.write, arrived)
                 transfer.heard_at = self._now()
                 for chunk in arrived:
                     requests.add(chunk)
@@ -351,7 +370,7 @@ class SnapshotCopies:
 
     async def _is_intact(self, transfer: _Transfer, copy: StateCopy) -> bool:
         snapshot = transfer.snapshot
-        wrong = await asyncio.to_thread(copy.wrong_chunks, snapshot.digest)
+        wrong = await self._on_disk(copy.wrong_chunks, snapshot.digest)
         if wrong:
             senders = {transfer.senders[chunk] for chunk in wrong if chunk in transfer.senders}
             known = self._wrong_senders.setdefault(snapshot, set())

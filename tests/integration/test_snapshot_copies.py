@@ -174,6 +174,24 @@ def test_a_node_without_room_is_passed_over(one_keeper, monkeypatch):
         assert len(world.reported("SnapshotNotCopied")) == 1
 
 
+@pytest.mark.parametrize("call", ["write", "finish", "_read_folder"])
+def test_a_keeper_whose_disk_hangs_is_passed_over(one_keeper, monkeypatch, call):
+    async def to_thread(function, *arguments, original=asyncio.to_thread, **options):
+        if asyncio.get_running_loop() is keeper.loop and getattr(function, "__name__", "") == call:
+            await asyncio.Event().wait()
+        return await original(function, *arguments, **options)
+
+    monkeypatch.setattr("actors.keeping.snapshot_keeper.HUNG_S", 2.0)
+    with Nodes(6, [2, 2], local_snapshot_interval=3, steps=200) as world:
+        world.until_safe(3)
+        (name,) = world.holders(0, 3) - {"s0r0", "s0r1"} if call != "_read_folder" else ("s0r1",)
+        keeper = world.named(name)
+        monkeypatch.setattr(asyncio, "to_thread", to_thread)
+        context = world.named("s0r0").participant.context
+        world.until(lambda: context.saved.copies.safe_commit >= 9, 20, "a later safe commit")
+        assert len(world.holders(0, context.saved.copies.safe_commit) - {name}) >= 2
+
+
 def test_a_copy_that_fills_the_disk_is_not_freed_by_the_event_loop(one_keeper, monkeypatch):
     def write(copy, chunks):
         raise OSError(errno.ENOSPC, "No space left on device")

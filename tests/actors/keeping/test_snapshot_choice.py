@@ -83,6 +83,16 @@ def test_a_rollback_deletes_what_it_gives_up_but_not_what_a_later_one_has_writte
     assert keeper.plan(0.0, OwnState(stage=0, is_member=True, timeline=1, step=4), files).delete == [file(1, 6)]
 
 
+def test_a_replica_that_never_finishes_its_snapshot_is_passed_over():
+    keeper = SnapshotKeeper("me", "a", [LARGE], lambda commit: 0)
+    state = OwnState(stage=0, is_member=True, step=4, held_commit=4, saving=[(0, 4)])
+    keeper.peer_up("other")
+    keeper.received("other", disk("b", 0, file(0, 2), file(0, 4)))
+    for now, safe in [(0.0, 2), (keeper.hung_s - 1, 2), (keeper.hung_s, 4)]:
+        keeper.plan(now, state, [file(0, 2)])
+        assert keeper.spread.safe == (0, safe)
+
+
 def test_nothing_is_announced_when_a_commit_only_becomes_safe():
     keeper = SnapshotKeeper("me", "a", [LARGE] * 2, lambda commit: 0)
     state = OwnState(stage=0, is_member=True, step=4, held_commit=4)
