@@ -22,12 +22,14 @@ from actors.steps.recovery.local_snapshots import needs_copy
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
 from actors.steps.shared import effects, events
 from actors.steps.shared.known_copies import KnownCopies
+from actors.steps.shared.save_costs import follows_cost
 from actors.steps.shared.shard_jobs import ChunkOf, Payload
 from actors.steps.shared.step_state import StepContext
 from checkpoint.states.large_files import delete_large_file
 from checkpoint.states.snapshot_folder import SNAPSHOT_BLOCK_BYTES, SnapshotFolder, all_snapshots
 from checkpoint.states.state_copy import StateCopy, state_identity
 from checkpoint.storage.free_space import free_bytes
+from sharding.plan.steering import SNAPSHOT_INTERVAL
 
 WINDOW = 16
 """The chunks that one provider is asked for at a time. They wait in memory until they are written."""
@@ -294,8 +296,7 @@ class SnapshotCopies:
         """Fetch and verify a snapshot, unless its providers fail or it is no longer needed. Raises OSError."""
         path = self._folder_of(snapshot).path(*snapshot.place)
         is_to_load = snapshot == self._plan.load
-        largest = max(one.size for one in (snapshot, *self._files))
-        room = snapshot.size + SPARE_BYTES + (0 if is_to_load else largest)
+        room = snapshot.size + SPARE_BYTES + (0 if is_to_load else self._room_for_next(snapshot))
 
         def begin() -> StateCopy:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -324,6 +325,14 @@ class SnapshotCopies:
         finally:
             self._transfer = None
             copy.discard()
+
+    def _room_for_next(self, copied: KeptSnapshot) -> int:
+        """Return the bytes that a copy leaves free for this participant's next snapshot."""
+        waits_for_copy = follows_cost(self._context.setup, SNAPSHOT_INTERVAL)
+        replaces_one = any(one.stage == copied.stage and one.place < copied.place for one in self._files)
+        if waits_for_copy and replaces_one:  # the older commit's files are gone by then
+            return 0
+        return max(one.size for one in (copied, *self._files))
 
     async def _download(self, transfer: _Transfer, copy: StateCopy) -> bool:
         """Write chunks as they arrive from all providers. Return whether all have."""

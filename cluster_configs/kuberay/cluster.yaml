@@ -76,7 +76,12 @@ spec:
             - {key: kubernetes.azure.com/scalesetpriority, operator: Exists, effect: NoSchedule}
           volumes:
             - *key-volume
-            - {name: snapshots, emptyDir: {sizeLimit: 60Gi}} # it outlives a restart of the container
+            # It outlives a restart of the container, and goes with the pod. An emptyDir would show the free room of
+            # the whole node, and Kubernetes would evict the pod when its snapshots pass the limit.
+            - name: snapshots
+              ephemeral:
+                volumeClaimTemplate:
+                  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 200Gi}}}
           containers:
             - name: ray-worker
               image: tessera:ray2.61.0-gpu

@@ -14,7 +14,6 @@
   value:
     requests: {cpu: "10", memory: 56Gi, ephemeral-storage: 120Gi}
     limits: {memory: 56Gi, nvidia.com/gpu: "1"}
-- {op: add, path: /spec/workerGroupSpecs/0/template/spec/volumes/1/emptyDir/sizeLimit, value: 120Gi}
 # A founder leaves between two rounds when its pod is deleted. Ray would not wait that long, so this comes before.
 - {op: add, path: /spec/workerGroupSpecs/0/template/spec/terminationGracePeriodSeconds, value: 300}
 - op: add

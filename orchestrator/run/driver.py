@@ -115,6 +115,7 @@ from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.preparation.snapshot_room import tell_of_missing_copies
 from orchestrator.run.preparation.survey import survey
 from orchestrator.run.preparation.unset_choices import with_choices
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
@@ -176,6 +177,8 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
         config = dataclasses.replace(config, run_id=resumed_run_id(config) or config.run_id)
     config = with_choices(config, functools.partial(survey, config, starts_cluster=local), say)
+    if not local and is_supervised(config, has_own_cluster=False):
+        tell_of_missing_copies(config, say)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:

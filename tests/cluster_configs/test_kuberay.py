@@ -164,7 +164,8 @@ def test_the_workers_of_an_open_run_find_their_head_and_keep_their_snapshots():
     (state,) = (variable.value for variable in worker.env if variable.name == "XDG_STATE_HOME")
     (mount,) = (mount for mount in worker.volumeMounts if mount.mountPath == state)
     (volume,) = (volume for volume in pod.volumes if volume.name == mount.name)
-    assert volume.emptyDir.sizeLimit == worker.resources.requests["ephemeral-storage"]
+    assert volume.emptyDir is None, "a participant cannot see that limit, and would be evicted for passing it"
+    assert volume.ephemeral.volumeClaimTemplate.spec.resources.requests["storage"]
 
 
 @pytest.mark.parametrize(("end", "code"), [("SUCCEEDED", 0), ("STOPPED", 0), ("FAILED", 1), (ConnectionError(), 1)])

@@ -18,6 +18,7 @@ from actors.steps.recovery.transfer_messages import ChunkRequest, TransferKind
 from actors.steps.shared import effects, events
 from checkpoint.config import CheckpointConfig
 from checkpoint.states.snapshot_folder import all_snapshots
+from orchestrator.run.preparation.snapshot_room import SNAPSHOTS_AT_ONCE
 from orchestrator.testing.network import Quality
 from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, voters
@@ -172,6 +173,18 @@ def test_a_node_without_room_is_passed_over(one_keeper, monkeypatch):
         assert {stage for stage, _ in world.files("s1r0")} == {1}
         assert all(len(world.holders(stage, 6)) == 2 for stage in range(3))
         assert len(world.reported("SnapshotNotCopied")) == 1
+
+
+def test_room_for_the_snapshots_that_the_start_has_counted_on_is_enough(one_keeper, monkeypatch):
+    def free_bytes(folder):
+        sizes = [path.stat().st_size for path in all_snapshots(folder).values()]
+        largest = max(file.size for home in world.up() for file in home.runtime.snapshot_copies._files)
+        return snapshot_copies.SPARE_BYTES + SNAPSHOTS_AT_ONCE * largest - sum(sizes)
+
+    with Nodes(6, [1, 1], rules=UNSET, local_snapshot_interval=3, steps=40) as world:
+        monkeypatch.setattr(snapshot_copies, "free_bytes", free_bytes)
+        world.until_safe(15)
+        assert not world.reported("SnapshotNotCopied")
 
 
 @pytest.mark.parametrize("call", ["write", "finish", "_read_folder"])

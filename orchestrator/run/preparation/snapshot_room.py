@@ -9,14 +9,21 @@ from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import ParticipantSpec
 from actors.shards.memory_fit import shortage
 from checkpoint.states.snapshot_folder import MAX_SNAPSHOTS
+from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.preparation.survey import Survey, has_large_snapshots, placed
 from sharding.plan.partition import trained_parameters
+from sharding.plan.steering import MODEL_SHARE
 
 BYTES_PER_PARAMETER = 12
 """A snapshot has the fp32 weight and two moments of each trained parameter."""
+SNAPSHOTS_AT_ONCE = MAX_SNAPSHOTS + 1
+"""The oldest goes once a new one is whole. A keeper has as many: two commits of its own stage, and two of another."""
 DISK_SHARE = 0.5
-"""The share of a disk's free room that snapshots may take. Checkpoints and caches often need the same disk."""
+"""The share of a disk's free room that snapshots may take. The nodes also keep checkpoints, which need as much."""
+SHARE_WITH_BUCKET = 0.85
+"""The same if the checkpoints go to a bucket. The rest is for caches and logs."""
+COST_OF_A_LOSS = "A stage that loses its last replica then costs all steps since the newest checkpoint."
 
 
 def without_snapshots(config: RunConfig) -> RunConfig:
@@ -33,15 +40,31 @@ def with_room_for_snapshots(config: RunConfig, cluster: Survey, say: Callable[[s
     plain = without_snapshots(config)
     for node, group in placed(config, nodes):
         if why := _lack(group, [replace(spec, train=plain.train) for spec in group], cluster, node):
-            say(f"This run writes no snapshots, because {why}. train.local_snapshot_interval asks for them.")
+            say(
+                f"This run writes no snapshots, because {why}. {COST_OF_A_LOSS} "
+                "train.local_snapshot_interval asks for them."
+            )
             return plain
     return config
 
 
+def tell_of_missing_copies(config: RunConfig, say: Callable[[str], None]) -> None:
+    """Say so if the limit on a participant's share keeps the nodes of a cluster from copying their snapshots."""
+    layout = config.layout
+    is_limited = layout.stages > 1 and layout.max_model_share < 1 and MODEL_SHARE not in config.checkpoint.unset
+    if is_limited and config.train.local_snapshot_interval and not config.checkpoint.is_sealed:
+        say(
+            f"With {MODEL_SHARE}={layout.max_model_share:g}, no node keeps the snapshots of another stage. "
+            f"{COST_OF_A_LOSS} {MODEL_SHARE}=1 allows those copies."
+        )
+
+
 def _lack(group: Sequence[ParticipantSpec], plain: Sequence[ParticipantSpec], cluster: Survey, node: str) -> str:
     parameters = sum(trained_parameters(spec.model, spec.stage) for spec in group)
-    needed = (MAX_SNAPSHOTS + 1) * BYTES_PER_PARAMETER * parameters  # the oldest goes once a new one is whole
-    if needed > DISK_SHARE * cluster.disk[node]:
+    needed = SNAPSHOTS_AT_ONCE * BYTES_PER_PARAMETER * parameters
+    url = group[0].checkpoint.url
+    share = SHARE_WITH_BUCKET if url and local_path(url) is None else DISK_SHARE
+    if needed > share * cluster.disk[node]:
         return f"they would take {needed / 1e9:.0f} GB of a disk that has {cluster.disk[node] / 1e9:.0f} GB free"
     if shortage(group, cluster.memory[node]) and not shortage(plain, cluster.memory[node]):
         return "a node has too little memory for their copies"

@@ -14,6 +14,7 @@ from orchestrator.run.cluster.memory_check import check_memory, recomputing
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.preparation.continued_config import load_for
+from orchestrator.run.preparation.snapshot_room import tell_of_missing_copies
 from orchestrator.run.preparation.start_notes import layout_lines
 from orchestrator.run.preparation.survey import Survey
 from orchestrator.run.preparation.unset_choices import with_choices
@@ -181,6 +182,8 @@ def test_a_dry_run_pins_nothing_that_the_start_would_choose(tmp_path, capsys):
     [
         ({}, [], 10, ""),
         ({"disk_gib": 60}, [], 0, "of a disk"),
+        ({"disk_gib": 60}, ["checkpoint.url=s3://bucket/run"], 10, ""),
+        ({"disk_gib": 40}, ["checkpoint.url=s3://bucket/run"], 0, "all steps since the newest checkpoint"),
         ({"host_gib": 6}, [], 0, "too little memory"),
         ({"disk_gib": 60}, ["train.local_snapshot_interval=10"], 10, ""),
     ],
@@ -189,6 +192,14 @@ def test_unset_snapshots_are_left_out_where_they_would_crowd_a_node(room, settin
     config, lines = started(cluster(1, **room), "model.preset=1b", *settings)
     assert config.train.local_snapshot_interval == interval and shape(config) == (1, 1, 1)
     assert why in lines and ("no snapshots" in lines) == bool(why)
+
+
+@pytest.mark.parametrize(("share", "is_told"), [(None, False), (1, False), (0.6, True)])
+def test_the_user_hears_that_her_limit_forbids_copies_of_snapshots(share, is_told):
+    config, _ = started(cluster(1, 1), "layout.stages=2", *([f"layout.max_model_share={share}"] if share else []))
+    lines = []
+    tell_of_missing_copies(config, lines.append)
+    assert bool(lines) is is_told
 
 
 @pytest.mark.parametrize(
