@@ -173,7 +173,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     if not local and (finished := collect_before_start(config, say)):
         say(f"There is nothing left to train. The finished model is in {finished}.")
         return EXIT_CODES["finished"]
-    config = with_store(config, say, is_named=is_named)
+    config = with_store(config, say, is_named=is_named, has_own_cluster=local)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
         config = dataclasses.replace(config, run_id=resumed_run_id(config) or config.run_id)
     config = with_choices(config, functools.partial(survey, config, starts_cluster=local), say)

@@ -30,6 +30,7 @@ from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.carried_over import saved_run
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
+from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.participants.site_tickets import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
 from orchestrator.telemetry.ledger.genesis import settings_hash
@@ -41,7 +42,12 @@ MAX_NAMED = 3
 
 
 def with_store(
-    config: RunConfig, say: Callable[[str], None], *, begins_anew: bool = False, is_named: bool = False
+    config: RunConfig,
+    say: Callable[[str], None],
+    *,
+    begins_anew: bool = False,
+    is_named: bool = False,
+    has_own_cluster: bool = False,
 ) -> RunConfig:
     """Return the config with its store, and with `checkpoint.resume` if it continues the training in there.
 
@@ -50,6 +56,7 @@ def with_store(
         say: called with each sentence for the user.
         begins_anew: without `checkpoint.url`, take a new folder. A test must not depend on earlier ones.
         is_named: whether the user has chosen the run's id. It may then train beside a run with the same settings.
+        has_own_cluster: whether it is a simulation. That may, too, and so may each Slurm job and each task of an array.
 
     Raises ConfigError if the folder for models cannot be read, if a run on another machine saves to the store, or if
     this training is under way already.
@@ -74,7 +81,8 @@ def with_store(
             models.stat()
         if begins_anew:
             return _with(config, url=_unused(models, _folder_name(config)))
-        return _with_own_folder(config, models, say, is_named=is_named)
+        may_repeat = (has_own_cluster or config.ray.address == SLURM) and not submission_id()
+        return _with_own_folder(config, models, say, is_named=is_named, may_repeat=may_repeat)
     except (CheckpointError, OSError) as error:
         why = str(getattr(error, "strerror", None) or error).rstrip(".")
         raise ConfigError(
@@ -110,7 +118,9 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
     return _continuing(config, settings.url)
 
 
-def _with_own_folder(config: RunConfig, models: Path, say: Callable[[str], None], *, is_named: bool) -> RunConfig:
+def _with_own_folder(
+    config: RunConfig, models: Path, say: Callable[[str], None], *, is_named: bool, may_repeat: bool
+) -> RunConfig:
     """Take the first folder of these settings that has their unfinished training; else the first free one."""
     name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
     for url in map(str, sorted(models.glob("*/"))):
@@ -131,7 +141,7 @@ def _with_own_folder(config: RunConfig, models: Path, say: Callable[[str], None]
             say(f"The training in {url} cannot be continued, so this run begins again: {saved[0].problems[0]}")
     for url, why in in_use.items():
         # Each start of a command has another id, so only the folder shows that it would pay for one training twice.
-        if not is_named or config.run_id in read_claims(Store.open(url)):
+        if not may_repeat and (not is_named or config.run_id in read_claims(Store.open(url))):
             raise ConfigError(
                 f"This training exists already in {url}: {why}. Stop that run first, or give this one a run_id of its "
                 "own to train the same twice."

@@ -26,9 +26,10 @@ from tests.checkpoint.support.small_checkpoint import save
 from tests.hub import loadable
 
 
-def start(folder: Path, *settings: str) -> RunConfig:
+def start(folder: Path, *settings: str, has_own_cluster: bool = False) -> RunConfig:
     given = [f"telemetry.output={folder}", "train.steps=20", "model.vocab_size=256", "run_id=new", *settings]
-    return with_store(load(str(RUN_CONFIGS / "quickstart.yaml"), given), print, is_named="run_id=twin" in settings)
+    config = load(str(RUN_CONFIGS / "quickstart.yaml"), given)
+    return with_store(config, print, is_named="run_id=twin" in settings, has_own_cluster=has_own_cluster)
 
 
 def train(config: RunConfig, commit: int) -> None:
@@ -108,6 +109,21 @@ def test_participants_on_other_nodes_keep_the_training_of_a_dead_driver(tmp_path
         else:
             assert start(tmp_path).checkpoint.resume == url
     assert start(tmp_path).checkpoint.resume == url, "their cluster has ended"
+
+
+@pytest.mark.parametrize(("settings", "has_own_cluster"), [([], True), (["ray.address=slurm"], False)])
+def test_simulations_and_slurm_jobs_with_the_same_settings_train_side_by_side(
+    tmp_path, monkeypatch, settings, has_own_cluster
+):
+    first = start(tmp_path, *settings, "run_id=first", has_own_cluster=has_own_cluster)
+    monkeypatch.setattr(store_claim, "is_under_way", lambda run: run == "first")
+    with store_claim.claimed_store(first, print):
+        train(first, 7)
+        second = start(tmp_path, *settings, has_own_cluster=has_own_cluster)
+        assert (second.checkpoint.url, second.checkpoint.resume) == (f"{first.checkpoint.url}-2", "")
+        train(second, 3)
+        again = start(tmp_path, *settings, has_own_cluster=has_own_cluster)
+        assert again.checkpoint.resume == second.checkpoint.url
 
 
 def test_a_run_that_lives_on_another_machine_is_not_begun_again_under_its_name(tmp_path, monkeypatch):
