@@ -64,8 +64,10 @@ class LocalSnapshots(Part):
         """The commit whose snapshot was requested last."""
         self._earlier: int | None = None
         """The commit of the snapshot that is being restored, if it is older than the step under way."""
-        self._restored: int | None = None
-        """The commit whose restore was begun last."""
+        self._restored: tuple[int, int] | None = None
+        """The timeline and the commit whose restore was begun last."""
+        self._abandoned: list[tuple[int, int]] = []
+        """The same of the restores that were given up, and that the shards have not answered yet."""
         self._loads_initial = False
         """Whether that restore needs no snapshot, but the initial weights."""
         self._dropped: set[tuple[int, int]] = set()
@@ -85,12 +87,15 @@ class LocalSnapshots(Part):
         elif change.rolled_back:
             self._asked = -1  # that commit may come again
             context.saved.costs.snapshots.abandon()
-            if context.setup.is_supervised and context.held.restoring and self._restored != context.step:
+            needed = (context.timeline_of(context.step), context.step)
+            if context.setup.is_supervised and context.held.restoring and self._restored != needed:
                 self._abandon_restore()
             self.tidy()
 
     def _abandon_restore(self) -> None:
         """The shards stay. They finish it before they begin the next one, and its answer is ignored."""
+        if self._restored is not None:
+            self._abandoned.append(self._restored)
         self._context.held.restoring = False
         self._context.timeouts.cancel(("load",))
         self._context.timeouts.cancel(("fetch",))
@@ -211,7 +216,8 @@ class LocalSnapshots(Part):
             self._load(earlier)
         else:
             return False
-        self._restored = context.step if self._earlier is None else self._earlier
+        commit = context.step if self._earlier is None else self._earlier
+        self._restored = (context.timeline_of(commit), commit)
         context.held.restoring = True
         context.held.commit = -1  # the shards hold neither the one nor the other meanwhile, nor after a failure
         return True
@@ -260,7 +266,7 @@ class LocalSnapshots(Part):
         if context.saved.unusable_checkpoints.get(place) != failure:
             context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
         context.saved.unusable_checkpoints[place] = failure
-        if self._is_abandoned(event.commit):
+        if not self._take_answer(event.commit):
             return
         context.held.restoring = False
         context.timeouts.cancel(("fetch",))
@@ -268,8 +274,20 @@ class LocalSnapshots(Part):
             self._retry_later()
         context.parameters_changed()
 
-    def _is_abandoned(self, commit: int) -> bool:
-        return self._restored not in (None, commit)
+    def _take_answer(self, commit: int) -> bool:
+        """Return whether an answer belongs to the newest restore.
+
+        Answers name no timeline, but come in order. If an abandoned load has failed without one, a later answer is
+        ignored in its place, and the deadline then replaces the shards.
+        """
+        for place in self._abandoned:
+            if place[1] == commit:
+                self._abandoned.remove(place)
+                return place == self._restored
+        if self._restored is not None and self._restored[1] != commit:
+            return False
+        self._abandoned.clear()  # those have failed
+        return True
 
     def _retry_later(self) -> None:
         context = self._context
@@ -299,7 +317,7 @@ class LocalSnapshots(Part):
     def restored(self, event: StateRestored) -> None:
         """The state is in the shards."""
         context = self._context
-        if context.held.restoring and not self._is_abandoned(event.commit):
+        if self._take_answer(event.commit) and context.held.restoring:
             context.held.restoring = False
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))
@@ -315,6 +333,7 @@ class LocalSnapshots(Part):
     def shards_lost(self) -> None:
         """The shards are gone, with all that they were asked for."""
         self._asked = -1
+        self._abandoned.clear()
         self._context.saved.costs.snapshots.abandon()
         self._context.held.is_fresh = True
         self._context.held.restoring = False

@@ -138,6 +138,22 @@ def test_a_second_rollback_ignores_the_answer_to_the_first_load(late: Any) -> No
     assert [load.commit for load in wanted(one.context, effects.LoadSnapshot)] == [3, 2]
 
 
+def test_a_load_of_the_same_commit_on_an_abandoned_timeline_counts_for_nothing() -> None:
+    one = returned(5, ((5, 3),), state=with_snapshots, is_supervised=True)
+    one.context.everyone.slot_begun()
+    first = one.context.decision
+    # It has missed a return to commit 2, and the step that followed.
+    one.context.paxos.decision = replace(first, rollbacks=(*first.rollbacks, (3, 2)))
+    one.context.saved.snapshots |= {(2, 3)}
+    one.context.everyone.decided(DecisionChange(first, one.context.view, one.context.decision))
+    one.context.everyone.slot_begun()
+    one.tell(StateRestored(3, "abandoned"))
+    assert (one.context.held.commit, one.context.held.restoring) == (-1, True)
+    one.tell(StateRestored(3, "right"))
+    assert one.context.ready and one.context.held.parameter_hash == "right"
+    assert [load.timeline for load in wanted(one.context, effects.LoadSnapshot)] == [0, 2]
+
+
 @pytest.mark.parametrize("is_built", [True, False])
 def test_shards_without_the_pretrained_weights_are_replaced_for_a_return_to_the_start(is_built: bool) -> None:
     def without_weights(one: Holder) -> None:
