@@ -22,6 +22,8 @@ from actors.steps.shared.step_state import StepContext
 
 MAX_FAILURES = 3
 """After this many loans in a row have failed, the transport brings the state."""
+MAX_HELPERS = 7
+"""More would not be faster, since all share the borrower's link. Each costs it buffers, and slows one more replica."""
 WAIT_SHARE = 0.1
 """The share of a transfer's time for which it waits for links to more replicas. It is at least a heartbeat."""
 
@@ -35,7 +37,7 @@ class _Pull:
 class StateBorrower(StateFetcher):
     """Takes the place of `StateFetcher` in a run with direct links, and falls back on it if no replica has one.
 
-    It has one lender at a time, because each would keep what it lends. The other replicas are *helpers*: the shards
+    It has one lender at a time, because each would keep what it lends. Other replicas are *helpers*: the shards
     pull parts of a state from them, too, but only until their next update.
 
     Args:
@@ -73,7 +75,8 @@ class StateBorrower(StateFetcher):
         holding = [peer for peer in linked if peer in context.decision.holders] or linked
         may_borrow = self._failures < MAX_FAILURES and context.paths.is_one_cluster
         is_forming = LinkState.FORMING in states.values()
-        if may_borrow and holding and is_forming and (seconds := self._wait_for_helpers_s()) > 0:
+        lacks_helpers = is_forming and len(linked) <= MAX_HELPERS
+        if may_borrow and holding and lacks_helpers and (seconds := self._wait_for_helpers_s()) > 0:
             context.timeouts.after(context.now, ("catchup",), seconds, "")
         elif may_borrow and holding:
             # A lender that has not answered may lack the commit itself.
@@ -151,11 +154,11 @@ class StateBorrower(StateFetcher):
         context.out.append(LoadState(offer.commit, peer, is_checksum(offer.proof), helpers))
 
     def _helpers(self) -> tuple[str, ...]:
-        """Return the other replicas with a link. After a failure there are none, since one may have been its cause."""
+        """Return some other replicas with a link. After a failure there are none, since one may have been its cause."""
         if self._failures:
             return ()
         linked = (peer for peer in self._able() if self._links.state(peer) is LinkState.READY)
-        return tuple(peer for peer in linked if peer != self._lender)
+        return tuple(self._context.some_of([peer for peer in linked if peer != self._lender], MAX_HELPERS, 0))
 
     @on_event(StateLoaded)
     def loaded(self, event: StateLoaded) -> None:

@@ -57,13 +57,15 @@ def test_no_tensor_takes_the_transport_although_a_newcomer_joins():
     assert all(world.decided[step].direct_bytes > 0 for step in range(30))
 
 
-def test_a_newcomer_pulls_its_state_from_all_replicas():
+@pytest.mark.parametrize(("most_helpers", "sources"), [(7, 3), (1, 2)])
+def test_a_newcomer_pulls_its_state_from_several_replicas(monkeypatch, most_helpers, sources):
+    monkeypatch.setattr("actors.steps.direct.borrower.MAX_HELPERS", most_helpers)
     world = Cluster((3, 3), steps=8, num_microbatches=24)
     world.links.state_s = 1.0
     world.kernel.at(15.0, world.begin, WorldFault(15.0, "join", ("new",), 0.0))
     world.finish()
     [fetched] = [text for _, _, kind, text in world.said if kind == "fetched"]
-    assert all(f"s{world.named('new').core.stage}r{replica}" in fetched for replica in range(3)), fetched
+    assert sum(f"s{world.named('new').core.stage}r{replica}" in fetched for replica in range(3)) == sources, fetched
     assert not world.carried
 
 
