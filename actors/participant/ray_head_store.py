@@ -17,7 +17,7 @@ class RayHeadStore:
 
     def __init__(self, spec: ParticipantSpec, authority: str) -> None:
         self._head = ray._private.worker.global_worker.gcs_client
-        self._prefix = f"{spec.run_id}/decisions/{authority}/{spec.checkpoint.first_timeline}/{spec.config_hash}/"
+        self._prefix = f"{_run_prefix(spec.run_id, authority)}{spec.checkpoint.first_timeline}/{spec.config_hash}/"
 
     def _key(self, number: int) -> bytes:
         return f"{self._prefix}{number}".encode()
@@ -39,6 +39,16 @@ class RayHeadStore:
     async def delete(self, number: int) -> None:
         """Delete a value."""
         await _answer(self._head.async_internal_kv_del(self._key(number), False, _NAMESPACE, LEASE_S))
+
+
+def delete_decisions(run_id: str, authority: str) -> None:
+    """Delete the values of all launches of a run, which a living participant could then fork. Raises RayError."""
+    head = ray._private.worker.global_worker.gcs_client
+    head.internal_kv_del(_run_prefix(run_id, authority).encode(), True, _NAMESPACE, timeout=LEASE_S)
+
+
+def _run_prefix(run_id: str, authority: str) -> str:
+    return f"{run_id}/decisions/{authority}/"
 
 
 async def _answer[T](call: Awaitable[T]) -> T:

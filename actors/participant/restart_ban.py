@@ -7,6 +7,7 @@ outdated votes on that disk, so to Paxos the death of this process is that of it
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 
 import ray
 
@@ -16,6 +17,7 @@ log = logging.getLogger("tessera.participant")
 BAN_TIMEOUT_S = 1.0
 """The event loop waits for the head, so this has to be shorter than the time after which peers miss the process."""
 LOOKUP_TIMEOUT_S = 30.0
+_PREFIX = "banned-restart/"
 
 
 def ban_restart() -> bool:
@@ -35,5 +37,13 @@ def is_restart_banned() -> bool:
     return bool(head.internal_kv_exists(_key(), NAMESPACE.encode(), timeout=LOOKUP_TIMEOUT_S))
 
 
+def delete_bans(actor_ids: Collection[str]) -> None:
+    """Delete the notes of actors that Ray will never restart. Raises RayError."""
+    head = ray._private.worker.global_worker.gcs_client
+    for key in head.internal_kv_keys(_PREFIX.encode(), NAMESPACE.encode(), timeout=LOOKUP_TIMEOUT_S):
+        if key.decode().removeprefix(_PREFIX) in actor_ids:
+            head.internal_kv_del(key, False, NAMESPACE.encode(), timeout=LOOKUP_TIMEOUT_S)
+
+
 def _key() -> bytes:
-    return f"banned-restart/{ray.get_runtime_context().get_actor_id()}".encode()
+    return f"{_PREFIX}{ray.get_runtime_context().get_actor_id()}".encode()

@@ -606,7 +606,9 @@ class Driver:
         has_ray = not is_cluster_gone()
         if has_ray:
             self._end_for_guests(outcome, failure)
-            end_participants(self._started, quick=outcome == "stopped")
+            have_all_ended = end_participants(self._started, quick=outcome == "stopped")
+            if self._supervisor is not None and have_all_ended and not self.is_outlived:
+                self._supervisor.clear_head()
             for feature in self._features:
                 feature.released()
         if self._note is not None:  # the run id was free on this cluster, so its files are those of this run

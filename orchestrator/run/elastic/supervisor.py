@@ -15,12 +15,14 @@ import ray
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
 from actors.interface.status import MeshStatus, RunPhase
 from actors.interface.tracebacks import worker_raised
+from actors.participant.ray_head_store import delete_decisions
+from actors.participant.restart_ban import delete_bans
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed
 from actors.run_events.nodes import RunningSmaller
 from actors.run_events.run_end import RESTART
-from actors.transport.security.identity import Owner
+from actors.transport.security.identity import Owner, authority_id
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.machines import Machine, NoRoomError, describe, machines, room_for
@@ -131,6 +133,9 @@ class Supervisor:
         self._newcomers: Newcomers | None = None
         self._most_replicas = self._growth.replicas
         """Of the next restart."""
+        self._run_id = config.run_id
+        self._actor_ids: set[str] = set()
+        """Of all participants that it has polled."""
         self._note = DriverNote(config.run_id)
         self._note.clear()  # of an earlier run with this id
 
@@ -196,6 +201,7 @@ class Supervisor:
         """
         assert self._newcomers is not None
         now = time.monotonic()
+        self._actor_ids.update(one.launched.actor._actor_id.hex() for one in polled)
         if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
             return False  # after attaching, nothing is known of them yet
         is_new_look = self._growth.lacking > 0 or now - self._looked_at >= NODES_INTERVAL_S
@@ -444,6 +450,16 @@ class Supervisor:
             self._demand.clear()
             self._holds.release()
             self._note.clear()
+
+    def clear_head(self) -> None:
+        """Delete what the participants have stored at Ray's head.
+
+        Call it only once the run has ended, and all in the driver's list have confirmed their end and are killed.
+        Earlier participants have left that list only after their leases had run out.
+        """
+        with contextlib.suppress(ray.exceptions.RayError, OSError):
+            delete_bans(self._actor_ids)
+            delete_decisions(self._run_id, authority_id((owner_folder(self._run_id) / "ca.pem").read_bytes()))
 
 
 def _name(machine: Machine) -> str:

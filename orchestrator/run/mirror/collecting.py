@@ -46,7 +46,7 @@ def own_folder(config: RunConfig) -> str:
     return local_path(config.checkpoint.url) or ""
 
 
-def collect_checkpoints(config: RunConfig, notify: Callable[[str], None], end: Callable[[], None]) -> None:
+def collect_checkpoints(config: RunConfig, notify: Callable[[str], None], end: Callable[[], object]) -> None:
     """End a launch, and bring its newest whole checkpoint from the nodes that answer into the driver's folder.
 
     If the nodes keep none, this only calls `end`. A checkpoint that the folder does not take stays on the nodes.

@@ -81,16 +81,29 @@ class LaunchedParticipant:
                 ray.kill(self.actor, no_restart=True)
 
 
-def end_participants(participants: Sequence[LaunchedParticipant], *, quick: bool = False) -> None:
-    """Kill participants. Before, they delete their files and, unless `quick`, release their resources."""
+def end_participants(participants: Sequence[LaunchedParticipant], *, quick: bool = False) -> bool:
+    """Kill participants. Before, they delete their files and, unless `quick`, release their resources.
+
+    Returns whether each has confirmed that it takes no further part. Otherwise one may live on a node that is cut off.
+    """
     if not ray.is_initialized():
-        return
+        return False
     actors = [participant.actor for participant in participants]
     calls = [actor.remove_files.remote() if quick else actor.end.remote() for actor in actors]
     if calls:  # a job that does not end within 3 s is killed by Ray
         ray.wait(calls, num_returns=len(calls), timeout=1.0 if quick else 5.0)
+    are_confirmed = bool(calls) and not quick and _have_returned(calls)
     for participant in participants:
         participant.kill()
+    return are_confirmed
+
+
+def _have_returned(calls: list[Any]) -> bool:
+    try:
+        ray.get(calls, timeout=0.1)
+    except ray.exceptions.RayError:  # also for the timeout
+        return False
+    return True
 
 
 def fault_folder(report_folder: str) -> Path:

@@ -94,6 +94,7 @@ class Scene:
         monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
         monkeypatch.setattr(driver, "ray", types.SimpleNamespace(
             exceptions=ray.exceptions, is_initialized=lambda: True, shutdown=lambda: None,
+            get=lambda calls, timeout: calls,
             wait=lambda calls, **_: (calls, []),
             get_runtime_context=lambda: types.SimpleNamespace(gcs_address="127.0.0.1:1"),
         ))  # fmt: skip
