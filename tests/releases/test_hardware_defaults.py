@@ -96,6 +96,23 @@ def test_a_run_that_has_chosen_keeps_its_types_and_fits_its_layout_to_another_cl
     assert shape(config) == (1, 3, 1) and by_cost(config) == list(INTERVALS)
 
 
+@only("61abd324d")
+def test_a_repeated_command_that_names_no_share_gets_copies_of_its_snapshots(release):
+    def has_copies(*arguments):
+        spec = initial_specs(started(*arguments, cluster(1, 1, 1, 1)))[0]
+        assert spec.checkpoint.resume
+        return dataclasses.replace(spec, is_supervised=True).copies_snapshots
+
+    manifest = parse_manifest(manifest_path().read_bytes())
+    limited = manifest.config.replace("max_model_share: 1.0", "max_model_share: 0.6")
+    manifest_path().write_bytes(dataclasses.replace(manifest, config=limited).to_bytes())
+    path = without_layout_and_intervals()
+    assert has_copies(path, [*REPEATED, "layout.stages=2"])
+    assert not has_copies(path, [*REPEATED, "layout.stages=2", "layout.max_model_share=0.6"])
+    assert not has_copies(None, RESUMED), "the checkpoint does not say who has chosen its share"
+    assert has_copies(None, [*RESUMED, "layout.max_model_share=1"])
+
+
 def test_a_site_of_any_releases_invitation_chooses_nothing(release):
     config = load_for("train", "run.yaml", ["mesh.invitation_dir=invitation"])
     config = with_choices(config, lambda: cluster(8), print)

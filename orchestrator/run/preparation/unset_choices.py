@@ -16,6 +16,7 @@ from orchestrator.run.preparation.gpu_defaults import gpu_lines, with_gpu_defaul
 from orchestrator.run.preparation.layout_choice import with_layout
 from orchestrator.run.preparation.snapshot_room import with_room_for_snapshots
 from orchestrator.run.preparation.survey import Survey, has_large_snapshots
+from sharding.plan.steering import MODEL_SHARE
 
 
 def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[[str], None]) -> RunConfig:
@@ -30,7 +31,8 @@ def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[
     """
     stored = _resumed_settings(config)
     if stored:
-        unset = [key for key in config.checkpoint.unset if key in stored["checkpoint.unset"]]
+        # A command that is repeated shows by itself whether it limits the share. Earlier releases have not stored that.
+        unset = [key for key in config.checkpoint.unset if key in (MODEL_SHARE, *stored["checkpoint.unset"])]
         config = replace(config, checkpoint=replace(config.checkpoint, unset=unset))
     keeps_types = bool(stored) and config.site.starts_all  # among several sites, the checkpoint may be another's
     if keeps_types:
