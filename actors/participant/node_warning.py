@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 
 from actors.interface.spec import stage_bytes
 from actors.membership.state.statements import MemberState
@@ -20,28 +21,51 @@ POLL_INTERVAL_S = 0.25
 SAVE_S = 10.0
 SAVE_BYTES_PER_S = 200e6
 
+SOONER_S = 2.0
+"""A further warning counts if it leaves this much less time. Ray repeats the same one each second."""
 
-async def leave_in_time(runtime: ParticipantRuntime, notice_s: float, why: str) -> None:
-    """Leave the run within `notice_s`, so that no committed step is lost.
+
+class NodeWarning:
+    """The warnings that a participant has had of its node's end, in the time of its event loop."""
+
+    def __init__(self) -> None:
+        self.ends_at = math.inf
+        self._halfway_at = math.inf
+
+    def take(self, runtime: ParticipantRuntime, now: float, notice_s: float, why: str) -> bool:
+        """Begin to leave, or bring the deadline forward. Return whether the caller has to start `leave_in_time`."""
+        is_first = self.ends_at == math.inf
+        if now + notice_s < self.ends_at - SOONER_S:
+            self.ends_at = now + notice_s
+            self._halfway_at = min(self._halfway_at, now + notice_s / 2)
+            runtime.log.add(NodeEnding(runtime.spec.name, why, max(0, round(notice_s))))
+        if is_first:
+            runtime.leave(why)
+        return is_first
+
+    def is_time_to_save(self, now: float, save_s: float) -> bool:
+        """Whether half of a notice is over, or the rest is needed for a save of this length."""
+        return now >= min(self._halfway_at, self.ends_at - save_s)
+
+
+async def leave_in_time(runtime: ParticipantRuntime, warning: NodeWarning) -> None:
+    """See to it that no committed step is lost when the node ends.
 
     If nobody else has this stage in time, the run saves its newest commit, and the others wait in place for a newcomer.
     Only if none of them stays, the run stops with a checkpoint, and the driver starts it again.
     """
     clock = asyncio.get_running_loop().time
-    warned_at = clock()
-    runtime.log.add(NodeEnding(runtime.spec.name, why, max(0, round(notice_s))))
-    runtime.leave(why)
     can_save = bool(runtime.spec.checkpoint.url) or runtime.spec.copies_snapshots
     saving: asyncio.Task[None] | None = None
     try:
         while runtime.log.ended_at is None:
-            is_overdue = clock() - warned_at >= notice_s - max(notice_s / 2, _save_s(runtime))
+            is_overdue = warning.is_time_to_save(clock(), _save_s(runtime))
             if is_overdue and can_save and _is_last_replica(runtime):
                 if not _others_can_wait(runtime):
                     if runtime.spec.checkpoint.url:
                         runtime.stop(RESTART, save=True)
                     return
-                saving = saving or asyncio.create_task(_save_stage(runtime, warned_at + notice_s))
+                saving = saving or asyncio.create_task(_save_stage(runtime, warning))
                 if saving.done():
                     saving.result()  # it ends only with an error
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -50,7 +74,7 @@ async def leave_in_time(runtime: ParticipantRuntime, notice_s: float, why: str) 
             saving.cancel()
 
 
-async def _save_stage(runtime: ParticipantRuntime, node_ends_at: float) -> None:
+async def _save_stage(runtime: ParticipantRuntime, warning: NodeWarning) -> None:
     """Have the leader pause the run, and get the newest commit off this node. The leader then lets this member go.
 
     A snapshot is the fastest way, so it comes first. A checkpoint follows, since only that outlasts the other nodes.
@@ -67,9 +91,9 @@ async def _save_stage(runtime: ParticipantRuntime, node_ends_at: float) -> None:
         if runtime.snapshot_copies is not None and context.ready and tried_step_id != context.step_id:
             tried_step_id = context.step_id
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(node_ends_at - clock(), SAVE_S)):
+                async with asyncio.timeout(max(warning.ends_at - clock(), SAVE_S)):
                     saved_commit = await runtime.snapshot_copies.save_off_node()
-        awaits_checkpoint = clock() < node_ends_at and _may_get_checkpoint(context)
+        awaits_checkpoint = clock() < warning.ends_at and _may_get_checkpoint(context)
         progress = LeaveOverdue(True, -1 if saved_commit is None or awaits_checkpoint else saved_commit)
         if progress != told:
             told = progress

@@ -35,7 +35,7 @@ from actors.messaging.tensor_admission import largest_payload, most_kept
 from actors.participant.checkpoints import keep_claim
 from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
-from actors.participant.node_warning import leave_in_time
+from actors.participant.node_warning import NodeWarning, leave_in_time
 from actors.participant.node_watch import watch_node
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
@@ -147,7 +147,7 @@ class ParticipantProcess:
         self._polled_at = time.monotonic()
         self._stays_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
-        self._is_warned = False
+        self._warning = NodeWarning()
         self._report_problem = ""
         """Why the report could not be written last time; empty if it was."""
 
@@ -504,12 +504,11 @@ class ParticipantProcess:
             self._end_process()
 
     def warn(self, reason: str, notice_s: float) -> None:
-        """Leave, because this node will go within `notice_s`. Only the first warning counts."""
+        """Leave, because this node will go within `notice_s`. The earliest end counts."""
         if self._runtime is None or not self._spec.is_supervised:
             self.leave(reason)
-        elif not self._is_warned:
-            self._is_warned = True
-            self._tasks.append(asyncio.create_task(leave_in_time(self._runtime, notice_s, reason)))
+        elif self._warning.take(self._runtime, asyncio.get_running_loop().time(), notice_s, reason):
+            self._tasks.append(asyncio.create_task(leave_in_time(self._runtime, self._warning)))
 
     def interrupt(self, reason: str) -> None:
         """See `ParticipantRuntime.interrupt`."""

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 from actors.interface.node_loss import LEASE_S
-from actors.participant.node_warning import leave_in_time
+from actors.participant.node_warning import NodeWarning, leave_in_time
 from actors.run_events.base import RunEvent
 from actors.run_events.run_end import RESTART
 from actors.steps.consensus.membership_messages import RemoveVoters as SignedRemoval
@@ -118,7 +118,9 @@ class Started:
     state: ParticipantState
     home: object
     answered_at: float
-    is_warned: bool = False
+    warned_of: tuple = ()
+    """The process that was last warned, and the end of its node."""
+    warning: NodeWarning | None = None
     is_killed: bool = False
     last_event: int = 0
     may_restart: bool = True
@@ -320,10 +322,8 @@ class NodesWorld:
                 home.runtime.allow_votes_in_memory(one.ban_restart)
                 if not one.is_killed:
                     home.runtime.renew_lease(self.world.now + LEASE_S)
-                if node.ends_at < math.inf and not one.is_warned:
-                    one.is_warned = True
-                    one.state = replace(one.state, notice_s=node.ends_at - self.now)
-                    home.loop.start(leave_in_time(home.runtime, node.ends_at - self.now, "it is drained"))
+                if node.ends_at < math.inf and one.warned_of != (home.runtime, node.ends_at):
+                    self._warn(one, node.ends_at)
             if not self._reaches_head(node):
                 self.world.liveness.disturbed_at = self.world.now
 
@@ -333,6 +333,20 @@ class NodesWorld:
             counts = Counter(stage for stage, _, _ in all_snapshots(home.spec.states_folder))
             if max(counts.values(), default=0) > 6:
                 raise self.world.violation(f"{home.name} piles up snapshots: {counts}")
+
+    def _warn(self, one, ends_at):
+        runtime = one.home.runtime
+        notice_s = ends_at - self.now
+        if runtime not in one.warned_of:
+            one.warning = NodeWarning()
+        one.warned_of = (runtime, ends_at)
+        one.state = replace(one.state, notice_s=notice_s)
+
+        async def warn(warning):
+            if warning.take(runtime, asyncio.get_running_loop().time(), notice_s, "it is drained"):
+                await leave_in_time(runtime, warning)
+
+        one.home.loop.start(warn(one.warning))
 
     def _disks(self):
         """Return a context in which the participants on nodes with a full disk cannot write."""

@@ -178,3 +178,9 @@ def test_a_surplus_replica_moves_as_soon_as_a_loss_has_halved_the_speed(tmp_path
     outcome = world.play([Happening(0, "kill-pod", lost)])
     assert outcome.members == [0, 0, 1, 1]
     assert world.now - began < MIN_TIMEOUT_S["lan"]
+
+
+def test_a_second_warning_that_leaves_less_time_counts(tmp_path):
+    world = NodesWorld(1, tmp_path, 2, 1, steps=30, local_snapshot_interval=0)
+    outcome = world.play([Happening(2, "drain", (1,), 120.0), Happening(4, "drain", (1,), 15.0), Happening(40, "add")])
+    assert (outcome.restarts, outcome.steps_repeated) == ([], 0)
