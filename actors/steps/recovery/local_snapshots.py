@@ -318,6 +318,7 @@ class LocalSnapshots(Part):
         """The state is in the shards."""
         context = self._context
         if self._take_answer(event.commit) and context.held.restoring:
+            self._restored = None
             context.held.restoring = False
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))

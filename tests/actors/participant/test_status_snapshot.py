@@ -18,6 +18,7 @@ from actors.participant.status_snapshot import describe_run
 from actors.run_events.participant import ProcessorWait
 from actors.run_events.run_end import RunFailed
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.shared.known_copies import KnownCopies
 from actors.transport.wire.values import LinkInfo, LinkState
 from sharding.plan.partition import partition
 from tests.actors.interface.test_spec import MODEL, spec
@@ -82,6 +83,7 @@ class Context:
     setup = SimpleNamespace(members_return=False, steering=None)
     peers = SimpleNamespace(reachable=())
     checks = SimpleNamespace(disputes={})
+    saved = SimpleNamespace(copies=KnownCopies())
     name = str
 
     def lost_votes(self) -> dict[str, str]:

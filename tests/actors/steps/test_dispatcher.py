@@ -19,6 +19,7 @@ from actors.steps.club.departures import GoingAway, Handover
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
 from actors.steps.large_mesh.member import SparseReport
 from actors.steps.large_mesh.step_hooks import LargeMesh
+from actors.steps.member.tie_break import TieBreak
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.policy import OpenRunTrust
@@ -48,7 +49,7 @@ PARTS.remove(protocol.Interruption)  # likewise Handover
 PARTS.remove(protocol.SelfReport)  # likewise SparseReport
 PARTS.remove(protocol.StateFetcher)  # likewise StateBorrower
 PARTS.remove(protocol.ReplicaRound)  # likewise DirectRound
-PARTS += [AwaitedLabs, CopiedVote, GoingAway, Handover]
+PARTS += [AwaitedLabs, CopiedVote, GoingAway, Handover, TieBreak]
 PARTS += [LargeMesh, SparseReport, OpenRunTrust, FlowMemory, FlowReports]
 CONTEXT = context()
 KINDS = RoundKinds(CONTEXT, [FlowingRounds(CONTEXT)])
