@@ -58,12 +58,13 @@ def _enlarge_buffer(connection: socket.socket) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
 
 
-def listen(target: object, *, overlaps: bool) -> str:
+def listen(target: object, *, overlaps: bool, on_end: Callable[[], None] = lambda: None) -> str:
     """Call the methods of an object for one connection, in a thread; return the socket's path. Empty: it has no room.
 
     A method may return a future. Its call is then answered when that is done, and later calls do not wait for it.
 
     overlaps: further threads read the next call and write the last result meanwhile. Each delays a call a little.
+    on_end: called when the other end has closed the connection.
     """
     folder = ""
     server = socket.socket(socket.AF_UNIX)
@@ -88,6 +89,7 @@ def listen(target: object, *, overlaps: bool) -> str:
             calls = _read_ahead(next_call) if overlaps else iter(next_call, None)
             for number, call in enumerate(calls):
                 _answer_now_or_later(call, number, partial(writer.submit, send) if overlaps else send)
+        on_end()
 
     threading.Thread(target=serve, name="calls", daemon=True).start()
     return path

@@ -143,5 +143,8 @@ class ShardGroup(Protocol):
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
 
+    def release(self) -> None:
+        """Close healthy shards. The next group may get their processes."""
+
     def close(self) -> None:
         """Free the devices."""

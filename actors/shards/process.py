@@ -21,11 +21,12 @@ from actors.shards import direct_channel
 from actors.shards.actor_log import describe_shard
 from actors.shards.actor_signals import IdleWorker
 from actors.shards.extension import ReadParameters, ShardCall, ShardExtension
-from actors.shards.group import BuiltStage, JobResult, ShardTimes
+from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.kernel_files import KernelFiles
 from actors.shards.loading import load_engine, prepare_environment, without_collection
 from actors.shards.memory_fit import linked_memory, most_in_flight, participant_memory
 from actors.shards.recompute import cost_of
+from actors.shards.release import Remains
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
 from actors.shards.stacks import offer_stacks
@@ -67,6 +68,7 @@ ACTIVITIES = {
 }
 """What the time of each kind of job counts for. The engine counts parts of it for other activities."""
 COMPILED_CODE = "TORCHINDUCTOR_CACHE_DIR"
+GLOO_INTERFACES = "GLOO_SOCKET_IFNAME"
 _PREPARE_PROCESS: Hook[Callable[[ParticipantSpec, LocalConfig], LocalConfig]] = Hook(
     "actors", "shard_hooks", "prepare_process"
 )
@@ -88,7 +90,7 @@ def _keep_compiled_code() -> None:
 
 
 class ShardProcess:
-    """Holds one shard of a stage. Only `finish`, `link` and `slow_down` may be called beside other methods.
+    """Holds one shard of a stage. Only `finish`, `link`, `slow_down` and `release` may be called beside other methods.
 
     Args:
         spec: the participant, with its stage.
@@ -124,6 +126,9 @@ class ShardProcess:
         self._tracer = StepTracer(spec, rank)
         self._step: int | None = None
         """The step of its newest work, counted from 0."""
+        self._is_released = False
+        self._users_interfaces = os.environ.get(GLOO_INTERFACES)
+        """The engine sets this variable for its own ranks, and the links of a later stage need the user's value."""
 
     def describe(self) -> str:
         """Return its stage, rank and step, for Ray's dashboard. Any thread may call it."""
@@ -213,9 +218,33 @@ class ShardProcess:
 
         return explaining_memory(self._local, in_pass=in_pass, serves=not self._spec.trains)
 
+    def release(self) -> Remains | None:
+        """Drop the calls that wait, and end the links. Return None if only the end of the process frees this stage.
+
+        The caller has closed the channels. It then drops this object, and calls `Remains.clear`.
+        """
+        from sharding.engine.single_rank import needs_deepspeed
+
+        # DeepSpeed keeps its engines in hooks and global variables, and torch's profiler belongs to its thread.
+        if needs_deepspeed(self._local.for_device()) or self._tracer.is_recording:
+            return None
+        self._is_released = True
+        if self._direct is not None:
+            self._direct.end()
+        os.environ.pop(GLOO_INTERFACES, None)
+        if self._users_interfaces is not None:
+            os.environ[GLOO_INTERFACES] = self._users_interfaces
+        engine = self._engine
+        return Remains([self, engine, *engine.trained_tensors], engine.device, engine.parameters_count)
+
+    def _begin_work(self) -> None:
+        if self._is_released:
+            raise ShardLostError("the shard has given up its stage")
+        self._idle.wake()
+
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
-        self._idle.wake()
+        self._begin_work()
         self._step = job.step
         with self._tracer.during(job.step, f"{job.kind}, microbatch {job.index}"):
             return self._run(job, tensors)
@@ -251,7 +280,7 @@ class ShardProcess:
 
     def call(self, call: ShardCall) -> Any:
         """Let the extension to which this work belongs carry it out, and return its answer."""
-        self._idle.wake()
+        self._begin_work()
         if isinstance(call, ReadParameters):
             with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
                 return self._shard.read_parameters(call)
@@ -265,15 +294,17 @@ class ShardProcess:
 
     def listen(self) -> str:
         """Take the calls that run one at a time over a socket from now on; see `direct_channel.listen`."""
-        return direct_channel.listen(self, overlaps=self._spec.trains)
+        return direct_channel.listen(self, overlaps=self._spec.trains, on_end=self._idle.wake)
 
     def listen_beside(self) -> str:
         """Take the calls of `link` over a socket of their own, so that they wait for no pass."""
-        return direct_channel.listen(self, overlaps=False)
+        return direct_channel.listen(self, overlaps=False, on_end=self._idle.wake)
 
     def link(self, operation: LinkOperation) -> Future[ShardAnswer] | None:
         """Begin an operation of the direct links."""
         assert self._direct is not None
+        if self._is_released:
+            return None
         return self._direct.handle(operation)
 
     def _times(self) -> ShardTimes:
@@ -301,7 +332,7 @@ class ShardProcess:
         part: takes the gradient or has the average, in the place of the answer's or the operation's own.
         room: takes the rounded gradient in the same way.
         """
-        self._idle.wake()
+        self._begin_work()
         if isinstance(operation, Recompute):
             return self._recompute(operation)
         with self._as_part_of_step(operation), self._explaining_memory(), self._stopwatch.during(Activity.OTHER):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import logging
 import secrets
 import time
 from collections.abc import Callable
@@ -35,7 +36,8 @@ from actors.shards.group import (
 )
 from actors.shards.handover import Handover, Handovers, WrittenResult
 from actors.shards.operations import WRITES, Answer, Operation, combine
-from actors.shards.shard_room import ShardOptions, ShardRoom
+from actors.shards.release import RELEASE_S
+from actors.shards.shard_room import ReleasedShards, ShardOptions, ShardRoom
 from actors.shards.shared_vectors import FP32, SharedVectors
 from actors.steps.shared.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParameters, LinkOperation
@@ -46,6 +48,7 @@ from sharding.plan.named_sums import NO_SUMS
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
 
+log = logging.getLogger("tessera.shards")
 DEATH_NOTICE_S = 2.0
 """After an error in one rank, time that Ray has to report the death of another, which would be the cause. A longer one
 delays the recovery; with a shorter one, the wrong shard may be named."""
@@ -77,6 +80,38 @@ def _part_error(errors: list[BaseException | None]) -> PartFailedError | None:
     first = found[0]
     are_in_step = len(found) == len(errors) and all(other.failure == first.failure for other in found)
     return PartFailedError(first.failure, first.can_go_on and are_in_step)
+
+
+def _may_keep_processes(spec: ParticipantSpec) -> bool:
+    """Whether a participant's shards may build a stage in the processes that have had another one.
+
+    Freed memory still has the old weights, so not if the run limits the layers that a machine sees. Several ranks could
+    drop their work in the middle of a collective call. A holder has changed how its process allocates.
+    """
+    return spec.may_see_all_stages and spec.trains and spec.local.world_size == 1 and not spec.is_holder
+
+
+def _kill(actors: list[Any]) -> None:
+    for actor in actors:
+        with contextlib.suppress(ray.exceptions.RayError):
+            ray.kill(actor, no_restart=True)
+
+
+async def _release(name: str, actors: list[Any], writes: set[asyncio.Future[Any]]) -> bool:
+    """Let shards give up their stage after these calls, which must not reach the next one. Kill them if that fails."""
+    try:
+        async with asyncio.timeout(RELEASE_S):
+            if writes:
+                await asyncio.wait(writes)
+            why = max(await asyncio.gather(*(actor.release.remote() for actor in actors)))
+    except TimeoutError:
+        why = f"its stage was not freed within {RELEASE_S:.0f} s"
+    except ray.exceptions.RayError as error:
+        why = reason(error)
+    if why:
+        log.info("The shard of %s gets a new process: %s", name, why)
+        _kill(actors)
+    return not why
 
 
 class RayShardGroup:
@@ -114,11 +149,38 @@ class RayShardGroup:
         """Rank -> its direct channel. One without it gets Ray's calls."""
         self._link_channels: dict[int, DirectChannel] = {}
         """Rank -> the channel for the operations of its direct links."""
-        ranks = range(spec.local.world_size)
-        descriptions = [describe_shard(spec.stage, rank, spec.local) for rank in ranks]
-        self._actors = room.shards(ShardOptions.of(spec), number, descriptions)
-        self._assigning = [self._actors[rank].assign.remote(spec.for_shards(), rank, rendezvous) for rank in ranks]
+        self._room = room
+        self._rendezvous = rendezvous
+        self._number = number
+        self._is_built = False
+        self._writes: set[asyncio.Future[Any]] = set()
+        """Ray's calls that wait for a write or a hash."""
         self._watching: list[asyncio.Task[None]] = []
+        self._released = released = room.released
+        room.released = None
+        self._actors = self._new_actors() if released is None else released.actors
+        self._assigning = self._assign() if released is None else []
+
+    def _new_actors(self) -> list[Any]:
+        spec = self._spec
+        descriptions = [describe_shard(spec.stage, rank, spec.local) for rank in range(spec.local.world_size)]
+        return self._room.shards(ShardOptions.of(spec), self._number, descriptions)
+
+    def _assign(self) -> list[Any]:
+        spec = self._spec.for_shards()
+        return [actor.assign.remote(spec, rank, self._rendezvous) for rank, actor in enumerate(self._actors)]
+
+    async def _take_over(self, released: ReleasedShards) -> None:
+        """Assign the processes of the last group once they are free, or else new ones."""
+        are_free = await released.are_free
+        self._raise_if_closed()
+        if not are_free:
+            self._actors = self._new_actors()
+        self._assigning = self._assign()
+
+    def _raise_if_closed(self) -> None:
+        if self._closed:
+            raise ShardLostError(f"the shards of {self._spec.name} (stage {self._spec.stage.index}) are closed")
 
     @cached_property
     def _handovers(self) -> Handovers:
@@ -126,6 +188,8 @@ class RayShardGroup:
 
     async def build(self) -> BuiltStage:
         """Build the stage on every device."""
+        if self._released is not None:
+            await self._take_over(self._released)
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
         await self._answers(self._assigning)
         await self._open_channels("listen", self._channels)
@@ -136,6 +200,7 @@ class RayShardGroup:
             number = 1 + secrets.randbits(62)
             endpoint = Endpoint(number, (), secrets.token_bytes(SECRET_BYTES), tensor_parallel=self._tensor_parallel)
         built: list[BuiltStage] = await self._answers(self._call_all("build", endpoint))
+        self._is_built = True
         self._gradient_length = sum(one.gradient_length for one in built)
         processes = tuple(process for one in built for process in one.processes)
         peak_flops = sum(one.peak_flops for one in built)
@@ -221,10 +286,20 @@ class RayShardGroup:
             self._vectors.opened(vector)
             return dataclasses.replace(answer, values=vector) if isinstance(answer, GradientExported) else answer
         if isinstance(operation, HashParameters):
-            return combine(await self._answers([actor.hashed.remote(operation) for actor in self._actors]))
+            return combine(await self._written("hashed", operation))
         if isinstance(operation, WRITES):
-            return combine(await self._answers([actor.finish.remote(operation) for actor in self._actors]))
+            return combine(await self._written("finish", operation))
         return answer
+
+    async def _written(self, method: str, operation: Operation) -> list[Any]:
+        """Wait for what `execute` has begun."""
+        self._raise_if_closed()  # the processes may have another stage by now
+        calls = [asyncio.ensure_future(getattr(actor, method).remote(operation)) for actor in self._actors]
+        self._writes.update(calls)
+        try:
+            return await self._answers(calls)
+        finally:
+            self._writes.difference_update(calls)
 
     async def call(self, call: ShardCall) -> list[Any]:
         """Carry out an extension's work; return the answer of each rank that takes part."""
@@ -322,8 +397,22 @@ class RayShardGroup:
             if not self._closed:
                 self._on_lost(self._lost(rank))
 
+    def release(self) -> None:
+        """Close healthy shards, and leave their processes to the next group if that is safe."""
+        has_channels = len(self._channels) == len(self._actors)  # or calls could still reach them through Ray
+        if self._closed or not (self._is_built and has_channels and _may_keep_processes(self._spec)):
+            self.close()
+            return
+        self._disconnect()
+        are_free = asyncio.create_task(_release(self._spec.name, self._actors, set(self._writes)))
+        self._room.released = ReleasedShards(self._actors, are_free)
+
     def close(self) -> None:
         """Free the devices."""
+        self._disconnect()
+        _kill(self._actors)
+
+    def _disconnect(self) -> None:
         self._closed = True
         self._vectors.shrink()
         self._code_buffers.shrink()
@@ -332,6 +421,3 @@ class RayShardGroup:
             channel.close()
         for task in self._watching:
             task.cancel()
-        for actor in self._actors:
-            with contextlib.suppress(ray.exceptions.RayError):
-                ray.kill(actor, no_restart=True)

@@ -36,6 +36,7 @@ class ShardActor:
     """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls.
 
     It learns its stage from `assign`, which comes before all other calls but `load`. See `ShardProcess` for those.
+    After a `release` that has succeeded, it may be assigned again.
     """
 
     _process: ShardProcess
@@ -43,6 +44,7 @@ class ShardActor:
     def __init__(self, description: str) -> None:
         unblock_signals()
         self._description = description
+        self._is_logging = False
         # Its work comes over a socket, and ends a nap at once. Until it is built, it gets Ray's calls, which do not.
         self._idle = IdleWorker(nap_s=2.0, may_nap=False)
 
@@ -63,7 +65,23 @@ class ShardActor:
 
         lower_priority()  # only now, since a newcomer waits for `load` longer than for anything else
         self._process = ShardProcess(spec, rank, rendezvous, self._idle)
-        keep_logging(self._process.describe)
+        if not self._is_logging:
+            self._is_logging = True
+            keep_logging(self._describe)
+
+    def _describe(self) -> str:
+        process = getattr(self, "_process", None)
+        return "no stage" if process is None else str(process.describe())
+
+    def release(self) -> str:
+        """Give up the stage, once the channels are closed. Return why this process cannot take another, or nothing."""
+        remains = self._process.release()
+        if remains is None:
+            return "it uses DeepSpeed, or records a trace"
+        del self._process
+        left = remains.clear()
+        self._idle.wake()  # for the calls of `assign` and `listen`
+        return left
 
     def listen(self) -> str:
         """Take the calls without a concurrency group over a socket from now on."""
@@ -102,8 +120,8 @@ class ShardActor:
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
-        if hasattr(self, "_process"):  # this call may overtake `assign`
-            self._process.slow_down(factor, seconds)
+        if (process := getattr(self, "_process", None)) is not None:  # this call may overtake `assign`
+            process.slow_down(factor, seconds)
 
     @ray.method(concurrency_group="watch")
     def watch(self) -> None:

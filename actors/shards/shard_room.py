@@ -41,6 +41,15 @@ class ShardOptions:
         return ShardOptions(spec.actor_name, NAMESPACE, may_fork(spec))
 
 
+@dataclass(frozen=True)
+class ReleasedShards:
+    """Shards that are giving up their stage."""
+
+    actors: list[Any]
+    are_free: asyncio.Task[bool]
+    """Whether they can take another stage. If not, they are killed by then."""
+
+
 class ShardRoom:
     """A placement group with a bundle for each shard. The shards use it one after the other, if they have to restart.
 
@@ -59,6 +68,8 @@ class ShardRoom:
             needs.bundles(), "STRICT_PACK", name=f"{name}/{os.getpid()}", bundle_label_selector=[here] * needs.shards
         )
         self._ahead: list[Any] = []
+        self.released: ReleasedShards | None = None
+        """The last group leaves its processes here if they are healthy, and the next one takes them."""
 
     def start_ahead(self, options: ShardOptions) -> None:
         """Start the first shards now, and let them import torch. An error there shows when they build their stage."""

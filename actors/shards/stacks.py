@@ -37,6 +37,10 @@ class StackFile:
     path: str
 
 
+_offered: list[int] = []
+"""The descriptor of this process's file, once it has one."""
+
+
 def offer_stacks(folder: str, rank: int) -> tuple[StackFile, ...]:
     """Let this process write its stacks on request. Returns nothing if it cannot make the file."""
     if not folder:
@@ -47,6 +51,9 @@ def offer_stacks(folder: str, rank: int) -> tuple[StackFile, ...]:
     except OSError:
         return ()
     faulthandler.register(SIGNAL, descriptor, all_threads=True)
+    if _offered:  # for an earlier stage
+        os.close(_offered.pop())
+    _offered.append(descriptor)
     return (StackFile(os.getpid(), str(path)),)
 
 

@@ -35,6 +35,11 @@ class StepTracer:
         self._step = 0
         """The step that is being recorded, counted from 0."""
 
+    @property
+    def is_recording(self) -> bool:
+        """Whether a trace has begun, and is not written yet."""
+        return self._profiler is not None
+
     @contextlib.contextmanager
     def during(self, step: int, label: str, *, ends_step: bool = False) -> Iterator[None]:
         """Let the block be work for a step, with this label in the trace."""

@@ -277,6 +277,8 @@ class ShardSupervisor:
         built = await group.build()
         if self._group is group:
             self._is_building = False
+            if self._built is None and number and self._snapshots is not None:
+                self._snapshots.delete_other_stages()  # released shards first finish the one that they are writing
             if self._built is None or self._built.devices != built.devices:
                 self._name_devices(built.devices)
             if built.slower_way:
@@ -341,7 +343,7 @@ class ShardSupervisor:
             self._spawn(self._weights.execute(effect), self._number - 1)
 
     def serve(self, spec: ParticipantSpec) -> None:
-        """Serve another stage: end the shards, if there are any, and build those of the stage."""
+        """Serve another stage: release the shards, if there are any, and build those of the stage."""
         self._spec = spec
         self._built = None
         self._attempts = 0
@@ -349,7 +351,7 @@ class ShardSupervisor:
         group = self._group
         self._group = None
         if group is not None:
-            group.close()
+            group.release()
         weights = self._weights
         self._weights = None
         if weights is not None:
@@ -363,7 +365,7 @@ class ShardSupervisor:
         """End the shards, and build new ones. Unless that is planned they hang, and first record their stacks."""
         number = self._number - 1
         if is_planned or not self._has_stacks:
-            self._lost(number, reason)
+            self._lost(number, reason, is_healthy=is_planned)
         elif self._hung_group is not self._group:
             self._hung_group = self._group
             self._spawn(self._record_stacks(), number).add_done_callback(lambda _: self._lost(number, reason))
@@ -385,13 +387,16 @@ class ShardSupervisor:
         if self._built is not None and (stacks := await read_stacks(self._built.stack_files)):
             self._add_event(StacksRecorded(stacks, self._spec.name))
 
-    def _lost(self, number: int, reason: str, *, after_error: bool = False) -> None:
+    def _lost(self, number: int, reason: str, *, after_error: bool = False, is_healthy: bool = False) -> None:
         """Report a dead group to the protocol, once, and build the next one."""
         if self._closed or number != self._number - 1 or self._group is None:
             return
         group = self._group
         self._group = None
-        group.close()
+        if is_healthy:
+            group.release()
+        else:
+            group.close()
         self._tell(events.ShardsLost(reason, after_error))
         self.start()
 

@@ -150,6 +150,10 @@ class SimulatedShards:
         self._speed = factor
         self._slow_until = self._loop.time() + seconds
 
+    def release(self) -> None:
+        """Close it; there is no process to keep."""
+        self.close()
+
     def close(self) -> None:
         """Free the device; operations that wait for it fail with ShardLostError."""
         self._closed = True

@@ -927,6 +927,11 @@ class StageEngine:
         """Number of parameters of the whole stage, frozen ones included."""
         return sum(map(math.prod, self._shapes.values()))
 
+    @property
+    def trained_tensors(self) -> list[Tensor]:
+        """This rank's parameters that are trained."""
+        return list(self._parameters.values())
+
     def inventory(self) -> dict[str, tuple[int, ...]]:
         """Return name and full shape of every parameter."""
         return dict(self._shapes)

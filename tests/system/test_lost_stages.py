@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
+from pathlib import Path
 
+import psutil
 import pytest
 
 from benchmarks.families.tiny_models import tiny_config
@@ -24,6 +27,13 @@ def actors_of_survivor(node):
     actors = actors_on(node)
     assert sorted(actors.values()) == ["MeshActor", "ShardActor"]
     return actors
+
+
+def stage_on(node):
+    """Return the stage that a node's shard has last named in its log."""
+    [shard] = (psutil.Process(pid) for pid, kind in actors_on(node).items() if kind == "ShardActor")
+    [log] = {file.path for file in shard.open_files() if file.path.endswith(f"-{shard.pid}.out")}
+    return int(re.findall(r"stage (\d+),", Path(log).read_text())[-1])
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
@@ -84,3 +94,25 @@ def test_the_bias_of_a_mixture_returns_with_its_snapshot(tmp_path):
     for trained, expected in zip(report["steps"], reference["steps"], strict=True):
         assert len(expected["metrics"]) == 3
         assert trained["metrics"] == pytest.approx(expected["metrics"], rel=1e-6)
+
+
+def test_a_survivor_takes_the_lost_stage_in_the_processes_that_it_has(tmp_path):
+    settings = ["layout.stages=2", "layout.replicas=2", "checkpoint.interval=5"]
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        nodes = [cluster.add() for _ in range(4)]
+        with node_run(cluster, tmp_path / "out", *settings) as run:
+            run.trains_with(4)
+            run.wait(lambda: any(run.output.glob("models/*/t*/manifest.json")), "a checkpoint")
+            victims = [node for node in nodes if stage_on(node) == 1]
+            survivors = [node for node in nodes if node not in victims]
+            actors = [actors_of_survivor(node) for node in survivors]
+            assert len(actors) == 2
+            for victim in victims:
+                victim.kill()
+            run.wait(lambda: rollbacks(run), "the rollback")
+            run.trains_with(2)
+
+            assert [event["stage"] for event in run.events("StageServed")] == [1]
+            assert [actors_on(node) for node in survivors] == actors
+            assert not run.events("RunRestarted")
+            run.stop_and_compare()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -102,6 +103,11 @@ class DirectRank:
             case effects.AbortAverage(number):
                 self._aborted_up_to = max(self._aborted_up_to, number)
         return None
+
+    def end(self) -> None:
+        """Abort all averages and transfers, and stop listening. Any thread may call it."""
+        self._aborted_up_to = sys.maxsize
+        self._links.end()
 
     def _fetch(self, request: effects.FetchTensor) -> Future[events.ShardAnswer]:
         values, pulls = self.boundaries.fetch(request)

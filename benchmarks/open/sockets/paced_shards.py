@@ -148,5 +148,8 @@ class PacedShards:
         """No faults are injected here."""
         raise NotImplementedError
 
+    def release(self) -> None:
+        """There is no process to keep."""
+
     def close(self) -> None:
         """There is nothing to free."""

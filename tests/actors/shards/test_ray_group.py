@@ -106,7 +106,7 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
     monkeypatch.setattr(process, "load_engine", lambda: None)
     # That thread lives as long as its process, and would print into the output of later tests.
     monkeypatch.setattr(actor_log, "keep_logging", lambda describe: None)
-    room: Any = SimpleNamespace(shards=shards)
+    room: Any = SimpleNamespace(shards=shards, released=None)
     monkeypatch.setattr(ray, "kill", lambda actor, no_restart: None)
     made = base_spec(2, 1, microbatch_size=4)
     spec = dataclasses.replace(
@@ -118,9 +118,9 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
         checkpoint=CheckpointConfig(url=str(tmp_path / "store")),
     )
 
-    def make(tensor_parallel: int = 1, data_parallel: int = 2) -> tuple[RayShardGroup, list[Handle]]:
+    def make(tensor_parallel: int = 1, data_parallel: int = 2, **fields: Any) -> tuple[RayShardGroup, list[Handle]]:
         local = dataclasses.replace(spec.local, tensor_parallel=tensor_parallel, data_parallel=data_parallel)
-        return RayShardGroup(dataclasses.replace(spec, local=local), room, "", lambda reason: None), handles
+        return RayShardGroup(dataclasses.replace(spec, local=local, **fields), room, "", lambda reason: None), handles
 
     return make
 
@@ -329,3 +329,31 @@ def test_a_shard_in_any_cluster_needs_no_c_compiler_unless_its_user_has_chosen_s
     with mock.patch.dict(os.environ, users, clear=True):
         LocalShard(base_spec(2, 1), 0, "", mock.Mock())
         assert os.environ["TORCH_DISABLE_NATIVE_JIT"] == wanted
+
+
+@pytest.mark.parametrize(
+    ("case", "is_kept"),
+    [("healthy", True), ("in use", False), ("hangs", False), ("dead", False), ("club", False), ("two ranks", False)],
+)
+def test_the_next_group_gets_released_processes_only_if_they_are_free(group: Any, monkeypatch, case, is_kept) -> None:
+    killed: list[Handle] = []
+    monkeypatch.delattr(LocalShard, "listen")
+    monkeypatch.setattr(ray, "kill", lambda actor, no_restart: killed.append(actor))
+    monkeypatch.setattr(ShardClass, "release", lambda self: "a tensor is still in use" if case == "in use" else "")
+    monkeypatch.setattr(ray_group, "RELEASE_S", 0.05 if case == "hangs" else 60)
+    ranks = 2 if case == "two ranks" else 1
+
+    async def scene() -> None:
+        first, handles = group(data_parallel=ranks, is_supervised=case != "club")
+        await first.build()
+        handles[0].hangs, handles[0].dead = case == "hangs", case == "dead"
+        first.release()
+        second, _ = group(data_parallel=ranks)
+        await second.build()
+        assert (len(handles), killed) == ((1, []) if is_kept else (2 * ranks, handles[:ranks]))
+        assert isinstance(await second.submit(effects.HashParameters(1)), events.ParametersHashed)
+        with pytest.raises(ShardLostError):
+            await first.submit(effects.HashParameters(2))
+        second.close()
+
+    asyncio.run(scene())

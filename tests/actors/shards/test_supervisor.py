@@ -42,7 +42,7 @@ class Group:
 
     def __init__(self, *, dies: bool) -> None:
         self._dies = dies
-        self.closed = False
+        self.closed = self.is_released = False
 
     async def build(self) -> BuiltStage:
         """Build, unless the process dies first."""
@@ -54,6 +54,10 @@ class Group:
     def close(self) -> None:
         """End it."""
         self.closed = True
+
+    def release(self) -> None:
+        """End it, and keep its processes."""
+        self.closed = self.is_released = True
 
 
 @pytest.fixture
@@ -427,3 +431,28 @@ def test_a_long_error_can_be_sent_to_the_other_participants(spec: ParticipantSpe
     reason = asyncio.run(scene())
     assert reason.startswith(f"{spec.name} (stage 0) failed: ValueError: xxx")
     assert build_registry().encode(Abort(reason))
+
+
+def test_only_healthy_shards_are_released(spec: ParticipantSpec) -> None:
+    groups: list[Any] = []
+
+    def make(*given: Any) -> Any:
+        groups.append(Group(dies=False))
+        return groups[-1]
+
+    async def scene() -> None:
+        told: asyncio.Queue[events.Event] = asyncio.Queue()
+        supervisor = ShardSupervisor(spec, make, told.put_nowait, pytest.fail, lambda event: None)
+        await supervisor.open()
+        for end in (
+            lambda: supervisor.restart("the run returns to its start", is_planned=True),
+            lambda: supervisor.serve(spec),
+            lambda: supervisor.restart("they hang"),
+        ):
+            while not isinstance(await told.get(), events.ShardsReady):
+                pass
+            end()
+        supervisor.close()
+
+    asyncio.run(asyncio.wait_for(scene(), 60))
+    assert [group.is_released for group in groups] == [True, True, False]
