@@ -62,7 +62,7 @@ class QuorumRepair:
             self._lacking_since = math.inf
             return
         self._lacking_since = min(self._lacking_since, now)
-        members = self._among_guests(status, losses) if _has_guests(status) else self._given_up(now, status, losses)
+        members = self._among_guests(status, losses) if has_guests(status) else self._given_up(now, status, losses)
         if not members:
             return
         removal = RemoveVoters(status.committed_view, {member.peer_id: member.generation for member in members})
@@ -76,9 +76,11 @@ class QuorumRepair:
 
     def why_hopeless(self, status: MeshStatus, losses: Losses) -> str:
         """Return why no removal can restore the quorum; empty if one may."""
+        if all(member.name in losses.dead for member in (*status.votes, *status.non_voters)):
+            return "No participant with the newest state is left"
         lost = _lost(status.votes)
         dead = [vote for vote in lost if vote.name in losses.dead]
-        if not _has_guests(status) or len(status.votes) - len(dead) >= status.quorum:
+        if not has_guests(status) or len(status.votes) - len(dead) >= status.quorum:
             return ""
         if len(dead) >= status.quorum or (dead == lost and not self._is_minority(status, lost)):
             return f"The run has lost {len(dead)} of its {len(status.votes)} participants"
@@ -132,7 +134,8 @@ def _lost(members: Sequence[VoteStatus]) -> list[VoteStatus]:
     return [member for member in members if member.lost]
 
 
-def _has_guests(status: MeshStatus) -> bool:
+def has_guests(status: MeshStatus) -> bool:
+    """Whether a member has come with a ticket."""
     return any(member.is_guest for member in (*status.votes, *status.non_voters))
 
 

@@ -30,7 +30,7 @@ from orchestrator.run.elastic.observation import (
     Restart,
     StopForRestart,
 )
-from orchestrator.run.elastic.quorum import Losses, QuorumRepair, lacks_quorum
+from orchestrator.run.elastic.quorum import Losses, QuorumRepair, has_guests, lacks_quorum
 from sharding.train_config import LostStagePolicy
 
 FENCE_S = 1.1 * LEASE_S
@@ -120,8 +120,13 @@ class Recovery:
             yield from self._without_stages(now, lost, has_culprit=any(one.is_at_fault for one in seen.participants))
         elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
             self._stop(now, "A participant was lost before the first step", save=False)
-        elif seen.status is not None and seen.status.committed_view >= self._view > 0:
+        elif seen.status is not None and self._is_newest(seen.status, living):
             yield from self._restore_quorum(now, seen.status, living)
+
+    def _is_newest(self, status: MeshStatus, living: Sequence[ParticipantState]) -> bool:
+        """Whether no living participant knows a later view. Ray's head tells them of one that only the dead knew."""
+        newest = self._view if has_guests(status) else max((one.view for one in living), default=self._view)
+        return status.committed_view >= max(1, newest)
 
     def _note(self, now: float, seen: Observation) -> None:
         for one in seen.participants:
