@@ -540,8 +540,9 @@ class NodesWorld:
         self._count_rollbacks()
         world.network.heal_all()
         world.changed()
-        world.liveness.disturbed_at = world.now + WITHOUT_HEAD_S  # they are meant to make no progress
-        world.run(WITHOUT_HEAD_S)
+        for _ in range(round(WITHOUT_HEAD_S)):
+            world.liveness.disturbed_at = world.now  # without leases, they are meant to make no progress
+            world.run(1.0)
         if len(world.invariants.decisions) > decided:
             raise world.violation("the run has forked: its old participants go on after the restart")
         world.close()
