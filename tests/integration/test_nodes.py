@@ -184,3 +184,8 @@ def test_a_second_warning_that_leaves_less_time_counts(tmp_path):
     world = NodesWorld(1, tmp_path, 2, 1, steps=30, local_snapshot_interval=0)
     outcome = world.play([Happening(2, "drain", (1,), 120.0), Happening(4, "drain", (1,), 15.0), Happening(40, "add")])
     assert (outcome.restarts, outcome.steps_repeated) == ([], 0)
+
+
+def test_of_equally_fast_stages_the_last_gets_an_odd_node(tmp_path):
+    outcome = NodesWorld(1, tmp_path, 3, 1, max_replicas=2, steps=12).play([Happening(1, "add")])
+    assert outcome.members == [0, 1, 2, 2]

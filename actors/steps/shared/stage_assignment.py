@@ -26,6 +26,10 @@ from sharding.plan.partition import is_within
 Log = dict[str, tuple[int, ...]]
 """Peer id -> stages that it was ever assigned to, the newest last."""
 
+ALIKE = 1.05
+"""On a Ray cluster, the last of the stages that are within this factor of the slowest gets the newcomer. A later stage
+also waits while the pipeline fills and drains, so only there a single further replica shortens the step."""
+
 
 def first_assignments(members: Iterable[Voter]) -> Log:
     """The log of the members that begin a run."""
@@ -214,7 +218,10 @@ def stage_for(
     able = [stage for stage in range(setup.stages) if within_share(setup, decision, peer, stage)]
     able.sort(key=lambda stage: (strength.get(stage, 0.0), stage))
     before = decision.holdings_before.of(peer)
-    if able and strength.get(able[0], 0.0) > 0:
+    if able and (slowest := strength.get(able[0], 0.0)) > 0:
+        if setup.is_supervised:
+            alike = [stage for stage in able if strength[stage] <= ALIKE * slowest]
+            able[: len(alike)] = sorted(alike, reverse=True)
         able.sort(key=lambda stage: not setup.layers.layers([stage]) <= before)
     fitting = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
     if chooses and wanted.preferred_stage in fitting:
