@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.timeline import Returns
 
 COMMIT_GAP_S = 5.0
 """How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
@@ -24,6 +25,11 @@ class CommitOrder:
         self.era = 0
         self.step = first_commit
         self._gap_since: float | None = None
+        self._rollbacks: Returns = ()
+
+    def note_rollbacks(self, rollbacks: Returns) -> None:
+        """Take those of a decision. They say where each era ends, so that no further record of it is awaited."""
+        self._rollbacks = max(self._rollbacks, rollbacks, key=len)
 
     def add(self, records: Iterable[CommitRecord]) -> None:
         """Take records. Those whose turn has passed are dropped: repeats, and commits that a rollback has given up."""
@@ -34,6 +40,10 @@ class CommitOrder:
     def due(self, now: float, *, skip_gaps: bool = False) -> Iterator[CommitRecord]:
         """Yield the next records. A missing one is skipped after COMMIT_GAP_S, or at once with `skip_gaps`."""
         while self._records:
+            if self.era < len(self._rollbacks) and self.step >= self._rollbacks[self.era][0]:
+                self.step = self._rollbacks[self.era][1]
+                self.era += 1
+                continue
             if (self.era, self.step) not in self._records:
                 self._gap_since = self._gap_since or now
                 if now - self._gap_since < COMMIT_GAP_S and not skip_gaps:

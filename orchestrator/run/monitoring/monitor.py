@@ -335,6 +335,7 @@ class RunMonitor:
             participant.last_commit = (answer.records[-1].era, answer.records[-1].commit)
         for proven in answer.decisions:
             participant.last_slot = max(participant.last_slot, proven.decision.slot)
+            self._order.note_rollbacks(proven.decision.rollbacks)
             self._telemetry.decided(proven)
         for number, event in answer.events:
             participant.last_event = number
