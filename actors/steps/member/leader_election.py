@@ -221,6 +221,8 @@ class Quorum(Part):
         super().__init__(context)
         self.why_missing = ""
         """Why no quorum can be reached; empty while one can."""
+        self._early_removal: RemoveVoters | None = None
+        """One from a driver, which often hears of a loss a moment before this voter. It holds for this slot."""
 
     def review(self) -> None:
         """Report when the quorum is lost, for another reason than before, or reached again."""
@@ -247,12 +249,11 @@ class Quorum(Part):
         if not context.proofs.owner_signed(message):
             context.notify(RemovalRefused("the run's owner has not signed it"))
             return False
-        if context.has_quorum:
-            context.notify(RemovalRefused("a quorum can be reached"))
-            return False
-        lost = context.lost_votes()
-        if here := [context.name(peer) for peer in sorted(removed - lost.keys()) if view.has_vote(peer)]:
-            context.notify(RemovalRefused(f"{', '.join(here)} can be reached"))
+        if why := self._why_needless(removed):
+            if context.setup.is_supervised:
+                self._early_removal = message
+            else:
+                context.notify(RemovalRefused(why))
             return False
         context.paxos.remove_voters(view.removed | removed)
         context.proofs.removals += (message,)
@@ -261,6 +262,14 @@ class Quorum(Part):
         context.send_voters(message)  # other members learn of it from the next leader's mandate
         self._repeat_later()
         return True
+
+    def _why_needless(self, removed: frozenset[str]) -> str:
+        context = self._context
+        if context.has_quorum:
+            return "a quorum can be reached"
+        answering = sorted(removed - context.lost_votes().keys())
+        here = [context.name(peer) for peer in answering if context.view.has_vote(peer)]
+        return f"{', '.join(here)} can be reached" if here else ""
 
     @property
     def _needs_new_removal(self) -> bool:
@@ -284,6 +293,7 @@ class Quorum(Part):
         context = self._context
         view = self._context.view
         before = change.view_before
+        self._early_removal = None
         stay = {peer for peer in before.removed if view.member(peer) and view.member(peer) == before.member(peer)}
         if not context.has_quorum and (view.number == before.number or not self._needs_new_removal):
             context.paxos.remove_voters(frozenset(stay))
@@ -298,6 +308,9 @@ class Quorum(Part):
     def peer_lost(self, peer: str) -> None:
         """Review the quorum, which may now lack the lost peer's vote."""
         self.review()
+        if self._early_removal is not None:
+            self._context.send(self._context.me.peer_id, self._early_removal)
+            self._early_removal = None
 
     def vote_resumed(self) -> None:
         """There may be a quorum with it."""

@@ -10,9 +10,11 @@ from actors.run_events.leadership import QuorumLost, QuorumRegained, RemovalRefu
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.member.leader_election import Quorum
+from actors.steps.shared.events import PeerLost
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.builders import context_of, decision_of, reported, sent, voters
+from tests.actors.steps.support.whole import Whole
 
 M = TypeVar("M")
 FIVE = voters(a=0, b=0, c=0, d=1, e=1)
@@ -239,3 +241,15 @@ def test_the_owner_s_signature_is_for_one_run_one_view_and_these_generations() -
     others = [("other", 7, {"b": 1, "a": 2}), ("run", 8, {"b": 1, "a": 2}), ("run", 7, {"b": 2, "a": 2}),
               ("run", 7, {"b": 1})]  # fmt: skip
     assert all(removal_text(*other) != signed for other in others)
+
+
+def test_a_drivers_removal_that_comes_before_the_losses_are_noticed_takes_effect_with_the_last() -> None:
+    one = Whole(layout=(3, 2), is_supervised=True)
+    view = one.context.view
+    lost = {member.peer_id: member.generation for member in view.members[1:4]}
+    one.hear(view.members[4].peer_id, RemoveVoters(view.number, lost, "00"))
+    for peer in lost:
+        assert not one.context.view.removed
+        one.tell(PeerLost(peer, "its link has broken"))
+    assert one.context.view.removed == lost.keys()
+    assert not reported(one.out, RemovalRefused)
