@@ -23,6 +23,9 @@ NODE_ID = "ray.io/node-id"
 """The label that Ray gives each node for its id."""
 CHOSEN_NODE_S = 5.0
 """The time that Ray has to reserve room on the nodes that were chosen. Another job may have taken it meanwhile."""
+PLACING_S = 1.0
+"""The longest wait for Ray to finish placing a group. It takes milliseconds, unless that node has just died."""
+PLACING_POLL_S = 0.005
 ROUNDING = 1e-6
 """Sums and quotients of decimal fractions are not exact."""
 
@@ -222,7 +225,7 @@ def reserved_on(
         _wait(groups, needs, timeout_s, lambda text: None)
         yield groups
     finally:
-        _remove(groups)
+        unreserve(groups)
 
 
 @contextlib.contextmanager
@@ -287,13 +290,28 @@ def reserved_nodes(
             _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
         yield [_node(groups[place]) for place in range(len(needs))]
     finally:
-        _remove(groups.values())
+        unreserve(groups.values())
 
 
-def _remove(groups: Iterable[PlacementGroup]) -> None:
-    with contextlib.suppress(ray.exceptions.RayError):
-        for group in groups:
+def unreserve(groups: Iterable[PlacementGroup]) -> None:
+    """Remove placement groups, each once Ray is not in the middle of placing it.
+
+    Otherwise Ray may keep its room on that node for good (ray-project/ray#64693). That moment comes just when a driver
+    sees a new node, and withdraws its request for one.
+    """
+    deadline = time.monotonic() + PLACING_S
+    for group in groups:
+        with contextlib.suppress(ray.exceptions.RayError):
+            while _is_being_placed(group) and time.monotonic() < deadline:
+                time.sleep(PLACING_POLL_S)
             remove_placement_group(group)
+
+
+def _is_being_placed(group: PlacementGroup) -> bool:
+    table = placement_group_table(group)
+    if table["state"] == "PENDING":
+        return table["stats"]["scheduling_state"] in ("QUEUED", "SCHEDULING_STARTED")
+    return bool(table["state"] == "PREPARED")
 
 
 def _wait(

@@ -6,14 +6,12 @@ Placement groups that wait do neither.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection
 
-import ray
-from ray.util.placement_group import PlacementGroup, remove_placement_group
+from ray.util.placement_group import PlacementGroup
 
 from actors.interface.shard_needs import ShardNeeds
-from orchestrator.run.cluster.machines import NODE_ID, reserve
+from orchestrator.run.cluster.machines import NODE_ID, reserve, unreserve
 
 MAX_GROUPS = 64
 """The most participants that are asked for at a time. Ray tries each waiting group again and again."""
@@ -45,6 +43,5 @@ class Demand:
         self._shrink(0)
 
     def _shrink(self, count: int) -> None:
-        while len(self._groups) > count:
-            with contextlib.suppress(ray.exceptions.RayError):
-                remove_placement_group(self._groups.pop())
+        unreserve(self._groups[count:])
+        del self._groups[count:]

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
-import ray
-from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from actors.interface.shard_needs import ShardNeeds
-from orchestrator.run.cluster.machines import CHOSEN_NODE_S, NODE_ID, Machine, reserve
+from orchestrator.run.cluster.machines import CHOSEN_NODE_S, NODE_ID, Machine, reserve, unreserve
 
 
 @dataclass(eq=False)
@@ -75,8 +73,7 @@ class Holds:
     def _remove(self, is_over: Callable[[_Hold], bool]) -> None:
         for hold in [hold for hold in self._holds if is_over(hold)]:
             self._holds.remove(hold)
-            with contextlib.suppress(ray.exceptions.RayError):
-                remove_placement_group(hold.group)
+            unreserve([hold.group])
 
 
 def vacated(machine: Machine, needs: ShardNeeds) -> Machine:

@@ -38,7 +38,11 @@ class Cluster:
 
     def _state(self, group: types.SimpleNamespace) -> dict[str, object]:
         placed = self.now >= 2 * group.number
-        return {"state": "CREATED" if placed else "PENDING", "bundles_to_node_id": {0: f"node-{group.number}"}}
+        return {
+            "state": "CREATED" if placed else "PENDING",
+            "stats": {"scheduling_state": "FINISHED" if placed else "NO_RESOURCES"},
+            "bundles_to_node_id": {0: f"node-{group.number}"},
+        }
 
 
 LACK = "Each needs 1 GPU and 1 CPU on one machine. Free: gpu-1 (0 of 4 GPUs, 8 of 8 CPUs)"
@@ -75,3 +79,13 @@ def test_replicas_of_a_stage_get_different_nodes(monkeypatch):
     monkeypatch.setattr(module, "machines", lambda: [Machine(name, 8, 2, 8, 2, name) for name in "abc"])
     with reserved_nodes([NEEDS] * 4, 60.0, cluster.phases.append, stages=[0, 0, 1, 1], avoid={"c"}) as nodes:
         assert nodes == ["a", "b", "a", "b"]
+
+
+def test_a_group_is_removed_only_once_ray_has_finished_placing_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    phases = [("PENDING", "QUEUED"), ("PENDING", "SCHEDULING_STARTED"), ("PREPARED", "SCHEDULING_STARTED")]
+    tables = [{"state": state, "stats": {"scheduling_state": phase}} for state, phase in [*phases, ("CREATED", "")]]
+    unread_at_removal = []
+    monkeypatch.setattr(module, "placement_group_table", lambda group: tables.pop(0))
+    monkeypatch.setattr(module, "remove_placement_group", lambda group: unread_at_removal.append(len(tables)))
+    module.unreserve([object()])
+    assert unread_at_removal == [0]
