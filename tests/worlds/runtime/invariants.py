@@ -395,6 +395,10 @@ class RunInvariants:
             if known.digest != decision.digest and slot > 0:  # slot 0 is not decided: each process begins with its own
                 self._broken(f"{name} has another decision for slot {slot} than others have")
             return
+        for proven in participant.context.proofs.recent:  # a lone voter may decide two slots before any effect
+            is_own = [member.name for member in proven.decision.members] == [name] and len(proven.proof.votes) == 1
+            if is_own and proven.decision.slot == slot - 1 and slot - 1 not in self.decisions:
+                self._decided(proven.decision, participant, is_saved=True)
         self.decisions[slot] = decision
         self.decided_at[slot] = self._now()
         if (before := self.decisions.get(slot - 1)) is not None and before.rollbacks != decision.rollbacks:
@@ -410,17 +414,21 @@ class RunInvariants:
         if before is None:
             self._broken(f"{name} has a decision for slot {slot}, and there is none for the slot before")
             return
-        view = replace(before.view, removed=self.removed & before.view.peers)
         voters: set[tuple[str, int]] = set()
         for proposal, accepted_by in self._accepted.get(slot, ()):
             if proposal.digest == decision.digest:
-                voters = {(peer, generation) for peer, generation in accepted_by if view.is_voter(peer, generation)}
+                voters = set(accepted_by)
         me = participant.context.me
-        if is_saved and view.is_voter(me.peer_id, me.generation):
+        if is_saved:
             voters.add((me.peer_id, me.generation))  # a leader that votes last saves the decision in place of its vote
-        own = view.number == 0 or view.quorum == 1  # then the leader's own vote is in no message
-        if len(voters) < view.quorum - own:
-            self._broken(f"{name} takes decision {slot} with {len(voters)} votes of {view.quorum}")
+        # Voters whose removal was signed may have been only cut off, and decide the slot before it takes effect.
+        for view in (before.view, replace(before.view, removed=self.removed & before.view.peers)):
+            votes = sum(view.is_voter(peer, generation) for peer, generation in voters)
+            own = view.number == 0 or view.quorum == 1  # then the leader's own vote is in no message
+            if votes >= view.quorum - own:
+                break
+        else:
+            self._broken(f"{name} takes decision {slot} with {votes} votes of {view.quorum}")
         self._accepted = {other: found for other, found in self._accepted.items() if other >= slot}
 
     def _check_dropped(self, record: CommitRecord, changes: tuple[Change, ...]) -> None:
