@@ -109,7 +109,8 @@ def test_a_survivor_takes_the_lost_stage_in_the_processes_that_it_has(tmp_path):
             assert len(actors) == 2
             for victim in victims:
                 victim.kill()
-            run.wait(lambda: rollbacks(run), "the rollback")
+            # If the copy is of the newest commit, nothing is rolled back.
+            run.wait(lambda: run.events("SnapshotRestored"), "the lost stage's state")
             run.trains_with(2)
 
             assert [event["stage"] for event in run.events("StageServed")] == [1]

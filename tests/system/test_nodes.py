@@ -7,7 +7,7 @@ import yaml
 
 from benchmarks.testbed.nodes import ray_nodes
 from tests.system.conftest import HANGS_S, ROOT
-from tests.system.node_runs import actors_on, node_run
+from tests.system.node_runs import TRAINING, actors_on, node_run
 
 pytestmark = pytest.mark.system
 
@@ -49,9 +49,10 @@ def test_replicas_go_on_when_nodes_die_one_by_one_and_a_new_node_is_taken(tmp_pa
 
 def test_the_survivors_keep_their_processes_when_three_of_five_nodes_go_at_once(tmp_path):
     """One of the three is only frozen, and wakes up when the others have gone on without it."""
+    training = [*TRAINING, "train.num_microbatches=5"]
     with ray_nodes(tmp_path / "cluster") as cluster:
         nodes = [cluster.add() for _ in range(5)]
-        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=5") as run:
+        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=5", training=training) as run:
             run.trains_with(5)
             before = actors_on(*nodes[3:])
             nodes[0].freeze()
