@@ -11,7 +11,7 @@ from actors.steps.consensus.proof import ProvenDecision
 
 log = logging.getLogger("tessera.participant")
 KEPT = 4
-"""The newest decisions that stay. One would do, but for a listing that overlaps the next write and its deletion."""
+"""The newest decisions that stay, so that a side which is a little behind gets the records of those steps, too."""
 RETRY_S = 0.5
 
 
@@ -31,10 +31,10 @@ class HeadStore(Protocol):
         """Delete a value."""
 
 
-async def store_decision(store: HeadStore, proven: ProvenDecision) -> ProvenDecision:
-    """Store a decision unless its slot has one, and return the newest one that the head has.
+async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[ProvenDecision, ...]:
+    """Store a decision unless its slot has one, and return the head's newest ones from that slot on, in order.
 
-    A side that is far behind finds its slot free, since old decisions are deleted. So only the newest one counts.
+    A side that is far behind finds its slot free, since old decisions are deleted. So only the `KEPT` newest count.
     This tries for as long as the head does not answer: the participant's lease ends meanwhile, and then its process.
     """
     value = packed(proven, details=True)
@@ -43,14 +43,14 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> ProvenDeci
         try:
             await store.add(proven.decision.slot, value)
             slots = sorted(await store.numbers())
-            newest, *_ = await asyncio.gather(store.get(slots[-1]), *map(store.delete, slots[:-KEPT]))
+            wanted = [slot for slot in slots[-KEPT:] if slot >= proven.decision.slot]
+            found = await asyncio.gather(*map(store.get, wanted))
+            await asyncio.gather(*map(store.delete, slots[:-KEPT]))
         except ConnectionError as error:
             if not has_warned:
                 log.warning("Ray's head has not stored decision %d yet: %s", proven.decision.slot, error)
             has_warned = True
             await asyncio.sleep(RETRY_S)
             continue
-        if newest == value:
-            return proven
-        if newest is not None:
-            return unpacked(newest)
+        if found[-1] is not None:
+            return tuple(proven if stored == value else unpacked(stored) for stored in found if stored is not None)

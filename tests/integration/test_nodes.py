@@ -25,7 +25,9 @@ def names(outcome):
     return [type(event).__name__ for event in outcome.events]
 
 
-@pytest.mark.parametrize("seed", sorted({62, 5018, 5159, 7034, 7037, *range(by_effort(quick=2, usual=10, long=200))}))
+@pytest.mark.parametrize(
+    "seed", sorted({62, 5018, 5159, 7034, 7037, 9073, *range(by_effort(quick=2, usual=10, long=200))})
+)
 def test_drawn_events_never_fork_a_run_and_it_finishes(seed):
     nodes_world.one(seed)
 

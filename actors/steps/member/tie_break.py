@@ -76,8 +76,9 @@ class TieBreak(Part):
     @on_event(DecisionStored)
     def stored(self, event: DecisionStored) -> None:
         """The head has answered. The last votes, or another leader, may have decided the slot meanwhile."""
-        if event.newest.decision.slot > self._context.decision.slot:
-            self._announce(Decided(event.newest.decision, event.newest.proof))
+        for proven in event.decisions:
+            if proven.decision.slot > self._context.decision.slot:
+                self._announce(Decided(proven.decision, proven.proof))
 
     def decided(self, change: DecisionChange) -> None:
         """The next slot begins."""

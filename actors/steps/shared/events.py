@@ -368,7 +368,8 @@ class KeysNotGiven:
 class DecisionStored:
     """Ray's head has a decision for the slot, or for a later one."""
 
-    newest: ProvenDecision
+    decisions: tuple[ProvenDecision, ...]
+    """The newest comes last."""
 
 
 @dataclass(frozen=True)

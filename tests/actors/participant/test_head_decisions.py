@@ -37,7 +37,7 @@ class Head:
 def stored(head, slot, side):
     """Return the slot and the side of the decision that counts."""
     decision = Decision(slot, 1, (Voter("ab" * 32, 1, side, 0),), slot)
-    newest = asyncio.run(store_decision(head, ProvenDecision(decision, Proof()))).decision
+    newest = asyncio.run(store_decision(head, ProvenDecision(decision, Proof())))[-1].decision
     return newest.slot, newest.members[0].name
 
 
