@@ -247,7 +247,7 @@ class NodesWorld:
         """Whether a member has the newest commit, and takes part in the step under way."""
         protocol = one.home.participant if self._answers(one) else None
         decisions = self.world.invariants.decisions
-        if protocol is None or protocol.context.decision.slot < max(decisions):
+        if protocol is None or protocol.context.decision.slot < max(decisions, default=1):
             return False
         return protocol.is_admitted and protocol.context.ready and one.home.peer in protocol.context.plan.workers
 
