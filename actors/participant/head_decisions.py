@@ -10,8 +10,10 @@ from actors.participant.stored_proofs import packed, unpacked
 from actors.steps.consensus.proof import ProvenDecision
 
 log = logging.getLogger("tessera.participant")
-KEPT = 4
-"""The newest decisions that stay, so that a side which is a little behind gets the records of those steps, too."""
+TRUSTED = 4
+"""The newest decisions that a side which is behind gets, so that it has the records of those steps, too."""
+KEPT = 2 * TRUSTED
+"""The decisions that stay. A late write to a deleted slot is then not trusted, even if a listing misses some keys."""
 RETRY_S = 0.5
 
 
@@ -34,7 +36,7 @@ class HeadStore(Protocol):
 async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[ProvenDecision, ...]:
     """Store a decision unless its slot has one, and return the head's newest ones from that slot on, in order.
 
-    A side that is far behind finds its slot free, since old decisions are deleted. So only the `KEPT` newest count.
+    A side that is far behind finds its slot free, since old decisions are deleted. So only the `TRUSTED` newest count.
     This tries for as long as the head does not answer: the participant's lease ends meanwhile, and then its process.
     """
     value = packed(proven, details=True)
@@ -43,7 +45,7 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[Prov
         try:
             await store.add(proven.decision.slot, value)
             slots = sorted(await store.numbers())
-            wanted = [slot for slot in slots[-KEPT:] if slot >= proven.decision.slot]
+            wanted = [slot for slot in slots[-TRUSTED:] if slot >= proven.decision.slot]
             found = await asyncio.gather(*map(store.get, wanted))
             await asyncio.gather(*map(store.delete, slots[:-KEPT]))
         except ConnectionError as error:
