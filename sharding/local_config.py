@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from annotated_types import Interval
 
@@ -17,6 +17,17 @@ OffloadPlace = Literal["none", "cpu", "disk"]
 Switch = bool | Literal["auto"]
 
 
+class RankPlace(NamedTuple):
+    """One local rank's number among the data, expert, context and tensor parallel ranks."""
+
+    data: int
+    expert: int
+    context: int
+    tensor: int
+    rows: int
+    """Which part of a microbatch's sequences it computes, of `LocalConfig.row_ranks`."""
+
+
 @dataclass(frozen=True)
 class LocalOverride:
     """Values for one participant or one stage that replace the common ones: dissimilar machines can serve one stage."""
@@ -28,6 +39,10 @@ class LocalOverride:
     """Data parallel ranks."""
     tensor_parallel: Ranks | None = None
     """Tensor parallel ranks."""
+    expert_parallel: Ranks | None = None
+    """Expert parallel ranks."""
+    context_parallel: Ranks | None = None
+    """Context parallel ranks."""
     tensor_shares: list[Share] | None = None
     """Relative sizes of the tensor parallel ranks."""
     sequence_parallel: bool | None = None
@@ -61,8 +76,12 @@ class LocalConfig:
     data_parallel: Ranks = 1
     """Data parallel ranks of one participant. They split each microbatch."""
     tensor_parallel: Ranks = 1
-    """Tensor parallel ranks of one participant. They split each layer. A participant uses data_parallel x
-    tensor_parallel devices."""
+    """Tensor parallel ranks of one participant. They split each layer. A participant has as many devices as the product
+    of its four kinds of ranks."""
+    expert_parallel: Ranks = 1
+    """Expert parallel ranks of one participant. They split each layer's experts, and each microbatch."""
+    context_parallel: Ranks = 1
+    """Context parallel ranks of one participant. They split the tokens of each sequence."""
     tensor_shares: list[Share] = field(default_factory=list)
     """Relative sizes of the tensor parallel ranks, such as `[2, 1]`; a missing number is 1. Empty: they follow the
     speeds of dissimilar GPUs."""
@@ -102,7 +121,24 @@ class LocalConfig:
     @property
     def world_size(self) -> int:
         """Number of local ranks. Each is a shard with a device of its own."""
-        return self.data_parallel * self.tensor_parallel
+        return self.data_parallel * self.expert_parallel * self.context_parallel * self.tensor_parallel
+
+    @property
+    def row_ranks(self) -> int:
+        """Number of parts into which the sequences of a microbatch are divided."""
+        return self.data_parallel * self.expert_parallel
+
+    @property
+    def copies(self) -> int:
+        """Number of ranks that hold the same slices of the parameters. ZeRO partitions their state among them."""
+        return self.data_parallel * self.context_parallel
+
+    def place_of(self, rank: int) -> RankPlace:
+        """Return a rank's number in each kind of split. The ranks that exchange the most are neighbours."""
+        rest, tensor = divmod(rank, self.tensor_parallel)
+        rows, context = divmod(rest, self.context_parallel)
+        data, expert = divmod(rows, self.expert_parallel)
+        return RankPlace(data, expert, context, tensor, rows)
 
     @property
     def wants_cards(self) -> bool:

@@ -50,22 +50,22 @@ class Accumulator:
         self._slices = dict(slices)
         self._ranks = ranks
         sizes = {name: one.sizes for name, one in slices.items()}
-        self._held = RankParts(sizes, ranks.data_parallel, ranks.data_rank, ranks.same_slices)
+        self._held = RankParts(sizes, ranks.copies.size, ranks.copies.rank, ranks.copies.processes)
         self._exported = RankParts({name: one.shape for name, one in slices.items()}, ranks.world_size, ranks.rank)
-        self.is_whole = sums.is_whole or ranks.data_parallel == 1
+        self.is_whole = sums.is_whole or ranks.copies.size == 1
         """Whether this rank sums the gradients of all that it holds, so that adding one sends nothing."""
         self._buckets: GradientBuckets | None = None
         part_length = self._held.padded_length
         if self.is_whole:
             self._kept_parts = RankParts(sizes, 1, 0)
-            self._kept = torch.empty(ranks.data_parallel * part_length, dtype=torch.float32, device=device)
+            self._kept = torch.empty(ranks.copies.size * part_length, dtype=torch.float32, device=device)
             self._kept[self._kept_parts.length :].zero_()
-            self._sum = self._kept[ranks.data_rank * part_length :][: self._held.length]
+            self._sum = self._kept[ranks.copies.rank * part_length :][: self._held.length]
         else:
             self._kept_parts = self._held
             self._kept = torch.empty(self._held.length, dtype=torch.float32, device=device)
             self._sum = self._kept
-            size = min(sums.bucket, ranks.data_parallel * part_length)
+            size = min(sums.bucket, ranks.copies.size * part_length)
             self._buckets = GradientBuckets(self._held, self._sum, ranks, size)
         self._cleared = set(slices)
         """Parameters whose sum is zero, although that is not written yet: their first gradient overwrites it."""
@@ -140,10 +140,10 @@ class Accumulator:
             for name in self._sent:
                 self._zero_sent(name)
             ranks = self._ranks
-            sum_rows(self._kept.view(ranks.data_parallel, -1), ranks.data_rank, ranks.same_slices)
+            sum_rows(self._kept.view(ranks.copies.size, -1), ranks.copies.rank, ranks.copies.processes)
             self._sent = set(self._slices)
         self._has_unsent = False
-        return self._sum if self._ranks.tensor.size == 1 else self._put_together()
+        return self._sum if self._ranks.slices.size == 1 else self._put_together()
 
     def _put_together(self) -> Tensor:
         """Return this rank's part of the vector of whole parameters, from the sums of all ranks' slices."""
@@ -247,7 +247,7 @@ class GradientBuckets:
 
         to_zero: the parameter's sum counts as zero, whatever it holds.
         """
-        for rank in reversed(range(self._ranks.data_parallel)):  # a backward pass goes from the last rank to the first
+        for rank in reversed(range(self._ranks.copies.size)):  # a backward pass goes from the last rank to the first
             of_part, of_parameter = self._parts.common(name, rank)
             piece = values[of_parameter]
             done = 0
@@ -257,7 +257,7 @@ class GradientBuckets:
                 packed = bucket.values[bucket.filled : bucket.filled + count].copy_(piece[done : done + count])
                 if not bucket.runs or bucket.runs[-1][0] != rank:
                     bucket.runs.append((rank, bucket.filled))
-                if rank == self._ranks.data_rank:
+                if rank == self._ranks.copies.rank:
                     bucket.own.append((packed, self._total[of_part][done : done + count], to_zero))
                 bucket.filled += count
                 done += count
@@ -267,7 +267,7 @@ class GradientBuckets:
     def _send(self, bucket: _Bucket) -> None:
         """Begin to reduce a bucket. The one before it lends its memory to the next."""
         stops = [first for _, first in bucket.runs[1:]] + [bucket.filled]
-        group = self._ranks.same_slices
+        group = self._ranks.copies.processes
         for (rank, first), stop in zip(bucket.runs, stops, strict=True):
             bucket.calls.append(dist.reduce(bucket.values[first:stop], group=group, group_dst=rank, async_op=True))
         earlier = self._travelling

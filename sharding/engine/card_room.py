@@ -39,7 +39,7 @@ def choose_sums(
         needed: the least that the shard needs; by default that of an engine without other duties.
         share: the participant's share of the device's memory.
     """
-    if run.local.data_parallel == 1:
+    if run.local.copies == 1:
         return GradientSums(is_whole=True)
     room, _ = _rooms(run, stage, device, in_flight, needed, share)
     return _sums(run, stage, device, room)
@@ -50,7 +50,7 @@ def choose_and_explain_sums(
 ) -> tuple[GradientSums, str]:
     """Return the result of `choose_sums`, and that of `slower_way`. A collective call."""
     adapts = run.local.activation_checkpointing == "auto" and accelerator(device).has_streams
-    if run.local.data_parallel == 1 and not adapts:
+    if run.local.copies == 1 and not adapts:
         return GradientSums(is_whole=True), ""
     room, planned_room = _rooms(run, stage, device, in_flight, needed, share)
     slower = slower_way(run, stage, device, _microbatches(run, in_flight), room, planned_room)

@@ -35,6 +35,7 @@ class DividedUpdate:
         custom: a custom optimizer, which steps all parameters.
         ranks: the local ranks.
         device: that they send from.
+        is_partitioned: whether ZeRO divides the master weights among the copies.
     """
 
     def __init__(
@@ -47,6 +48,8 @@ class DividedUpdate:
         custom: WholeUpdates | None,
         ranks: LocalRanks,
         device: str,
+        *,
+        is_partitioned: bool,
     ) -> None:
         self._shapes = shapes
         self._parts = parts
@@ -61,10 +64,8 @@ class DividedUpdate:
         self._owned = with_owners(gradients, matrices.owners if custom is None else custom.owners)
         self._elementwise = {name: pieces for name, pieces in gradients.items() if name not in self._owned}
         """The gradients of the parameters that have no owner."""
-        self._is_replicated = ranks.data_parallel > 1 and all(
-            pieces[0] == pieces[ranks.tensor.size] for pieces in masters.values()
-        )
-        """Whether the data parallel ranks have the same master weights, so that broadcasts serve them best."""
+        self._is_replicated = ranks.copies.size > 1 and not is_partitioned
+        """Whether the copies have the same master weights, so that broadcasts serve them best."""
         self._gradients_to_masters = Redistribution(
             gradients, {name: masters[name] for name in self._elementwise}, ranks.rank, device
         )

@@ -202,9 +202,7 @@ class StageEngine:
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device, spans_nodes=spec.spans_nodes)
         self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
-        ranks = form_groups(
-            spec.rank, local.data_parallel, self._tensor_weights(), sequence_parallel=local.sequence_parallel
-        )
+        ranks = form_groups(spec.rank, replace(local, tensor_shares=list(self._tensor_weights())))
         compute_type = self.computes_on.compute_type
         # 2. Build this rank's slice of the stage. A dormant holder only applies the averages of others, so it needs
         # neither ZeRO nor offload.
@@ -217,7 +215,15 @@ class StageEngine:
         # Master weights of another type are loaded below, and fill the module. Only frozen weights are needed before.
         first_values = initial_values if compute_type == spec.model.dtype or spec.model.lora_rank else zero_values
         stage = build_stage(
-            computed_model, spec.stage, spec.seed, self.device, ranks.tensor, first_values, offloaded=offloaded
+            computed_model,
+            spec.stage,
+            spec.seed,
+            self.device,
+            ranks.tensor,
+            first_values,
+            offloaded=offloaded,
+            expert_ranks=ranks.expert,
+            context_ranks=ranks.context,
         )
         self.frozen_layers = frozen_layers(stage)
         """The layers whose weights are no parameters. Generation shares these weights."""
@@ -250,7 +256,7 @@ class StageEngine:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 config = deepspeed_config(local, compute_type)
-                mpu = ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None
+                mpu = ModelParallelUnit(ranks) if ranks.slices.size > 1 else None
                 if offloaded:
                     partition_on_host(deepspeed, stage, config, mpu, self.device)
                 self._engine, self._optimizer, _, _ = deepspeed.initialize(
@@ -260,7 +266,7 @@ class StageEngine:
             gather_groups(deepspeed, stage)
             drop_leaf_hooks(self._optimizer)
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
-        free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
+        free_spare_buffers(self._optimizer, ranks.copies.rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
         threads = max(local.threads, spare_cores)
         release = disk.release if disk else lambda: None
@@ -292,8 +298,7 @@ class StageEngine:
         # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
         accelerator(self.device).release_cache()
         zero_group = getattr(self._optimizer, "dp_process_group", None)
-        process_groups = (None, ranks.tensor.processes, ranks.same_slices, zero_group)
-        connect_groups(process_groups, self.device)
+        connect_groups((*ranks.process_groups, zero_group), self.device)
         # 4. Set up the sums of the gradients, in the way that the remaining memory allows.
         sums, slower_way = choose_and_explain_sums(
             self._as_computed(), spec.stage, self.device, spec.in_flight, spec.needed_memory, spec.memory_share
@@ -309,7 +314,15 @@ class StageEngine:
         if ranks.world_size > 1:
             parts = self._accumulator.parts
             self._divided = DividedUpdate(
-                shapes, parts, self._named, self._updater, self._matrices, self._custom, ranks, self.device
+                shapes,
+                parts,
+                self._named,
+                self._updater,
+                self._matrices,
+                self._custom,
+                ranks,
+                self.device,
+                is_partitioned=local.zero_stage_with(compute_type) > 0,
             )
         adds_products = compute_type == "fp32" or accelerator(self.device).widens_products()
         in_place = self._accumulator.add_product if adds_products and self.sums.is_whole else None
@@ -330,7 +343,7 @@ class StageEngine:
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
         rate = spec.model.lora_dropout
         dropout = AdapterDropout(stage, rate, spec.seed, self.device) if rate else None
-        rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
+        rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.row_ranks)[local.place_of(spec.rank).rows]
         self._work = StepWork()
         adapts_checkpointing = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
         self._passes = StagePasses(
@@ -414,7 +427,7 @@ class StageEngine:
         if spec.local.compile == "auto" and self.device != "cuda":
             return None
         computed = replace(spec.model, dtype=self.computes_on.compute_type)
-        tokens = -(-spec.train.microbatch_size // spec.local.data_parallel) * spec.train.seq_len
+        tokens = -(-spec.train.microbatch_size // spec.local.row_ranks) * spec.train.seq_len
         shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
         fuse_update = self._updater.fuse if self.device == "cuda" else None
         compilation = Compilation(shapes, stage.use_kernels, fuse_update, spec.taken_kernels)
@@ -428,9 +441,9 @@ class StageEngine:
 
     def _new_sums(self, step: int, labels_BT: Array | None, rows: int) -> PassSums:
         train = self.steering.at(step).train
-        if self._ranks.data_parallel == 1:
+        if self._ranks.tokens.size == 1:
             return PassSums(labels_BT, train.num_microbatches)
-        sum_over_ranks = partial(dist.all_reduce, group=self._ranks.same_slices)
+        sum_over_ranks = partial(dist.all_reduce, group=self._ranks.tokens.processes)
         return PassSums(labels_BT, train.num_microbatches, rows / train.microbatch_size, sum_over_ranks)
 
     def _between_passes(self) -> None:
@@ -458,7 +471,7 @@ class StageEngine:
         speeds = torch.zeros(local.world_size, device=self.device)
         speeds[self.spec.rank] = peak_flops(self.device, torch.bfloat16)
         dist.all_reduce(speeds)
-        return shares_by_speed(speeds.tolist(), local.data_parallel)
+        return shares_by_speed(speeds.tolist(), local.tensor_parallel)
 
     # One microbatch
 
@@ -616,7 +629,7 @@ class StageEngine:
         return self._export(self._accumulator.export(), out)
 
     def _export(self, flat: Tensor, out: Array | None) -> Array:
-        if self._averages_on != "cpu" and self._ranks.tensor.size == 1:  # otherwise it would keep a copy alive
+        if self._averages_on != "cpu" and self._ranks.slices.size == 1:  # otherwise it would keep a copy alive
             self._exported = ExportedPart(flat, is_whole=self._ranks.world_size == 1)
         return to_host(flat, out)
 

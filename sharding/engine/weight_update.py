@@ -140,9 +140,9 @@ class WeightUpdate:
         """Give each rank the parameters that the others have updated."""
         zero = self._zero
         ranks = self._ranks
-        if ranks.data_parallel > 1:
+        if ranks.copies.size > 1:
             for group in getattr(zero, "bit16_groups_flat", ()):  # ZeRO 1 and 2 pad it to equal partitions
-                gather_rows(group.data.view(ranks.data_parallel, -1), ranks.data_rank, ranks.same_slices)
+                gather_rows(group.data.view(ranks.copies.size, -1), ranks.copies.rank, ranks.copies.processes)
         if persistent := getattr(zero, "persistent_parameters", None):  # ZeRO 3 with the user's settings
             persistent[0].all_gather(persistent)
         if hasattr(zero, "invalidate_secondary_tensor"):

@@ -51,7 +51,7 @@ class CommitCopies:
         self._engine = engine
         self._group = replace(engine.ranks.tensor, sequence_parallel=False)
         self._computed = replace(spec.model, dtype=compute_type)
-        self._computes = engine.ranks.data_rank == 0
+        self._computes = engine.ranks.copies.rank == 0
         self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)
         self._copies: dict[int, StageWeights | None] = {}
         """Version -> its copy of the weights; None on a rank that does not compute."""

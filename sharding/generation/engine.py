@@ -27,6 +27,7 @@ from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.generation.products import Product
 from sharding.generation.remainders import Remainder
 from sharding.generation.weights import DecoderWeights
+from sharding.local_config import LocalConfig
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
 from sharding.model.initial_values import InitialValues
@@ -69,7 +70,9 @@ class ServingEngine:
             join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
         self.computes_on = prepare_device(self.device, local, model.dtype, model, Product)
         compute_type = self.computes_on.compute_type
-        group = form_groups(spec.rank, 1, local.tensor_weights).tensor
+        group = form_groups(
+            spec.rank, LocalConfig(tensor_parallel=local.tensor_parallel, tensor_shares=local.tensor_shares)
+        ).tensor
         computed = replace(model, dtype=compute_type)
         values = InitialValues(model, spec.seed)
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)

@@ -34,7 +34,7 @@ from sharding.model.keyed_draws import keyed_draws
 from sharding.model.kv_cache import KVCache
 from sharding.model.loss import mean_cross_entropy, z_term
 from sharding.model.row_keys import RowKeys, is_below, random_bits
-from sharding.parallel.group import ALONE
+from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding
 from sharding.plan import loss_chunks
 from sharding.plan.partition import StageSpec
@@ -49,8 +49,19 @@ class GenericStage(StageModule):
     Raises ValueError if this machine's transformers does not build the layers that `model.architecture` describes.
     """
 
-    def __init__(self, model: ModelConfig, spec: StageSpec, device: str) -> None:
+    def __init__(
+        self,
+        model: ModelConfig,
+        spec: StageSpec,
+        device: str,
+        group: TensorParallelGroup = ALONE,
+        expert_ranks: RankGroup = ALONE,
+        context_ranks: RankGroup = ALONE,
+    ) -> None:
         super().__init__()
+        self._group = group
+        self._expert_ranks = expert_ranks
+        self._context_ranks = context_ranks
         assert model.generic is not None
         self._architecture = architecture = model.generic
         self._own = spec.layers

@@ -31,7 +31,7 @@ from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import block_with_buffers, for_stage, new_block
 from sharding.packed_rows import ID_BITS, text_mask
 from sharding.parallel.cross_entropy import parallel_cross_entropy
-from sharding.parallel.group import ALONE, TensorParallelGroup
+from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 from sharding.parallel.layers import VocabParallelEmbedding
 from sharding.parallel.sequence import all_tokens, enter_layer, own_tokens
 from sharding.plan.partition import StageSpec, whole_stage
@@ -141,11 +141,18 @@ def _block(model: ModelConfig, layer: int, group: TensorParallelGroup) -> nn.Mod
     return for_stage(new_block(model, layer), model, layer, group)
 
 
-def empty_stage(model: ModelConfig, spec: StageSpec, device: str, group: TensorParallelGroup = ALONE) -> StageModule:
+def empty_stage(
+    model: ModelConfig,
+    spec: StageSpec,
+    device: str,
+    group: TensorParallelGroup = ALONE,
+    expert_ranks: RankGroup = ALONE,
+    context_ranks: RankGroup = ALONE,
+) -> StageModule:
     """Return the model's kind of stage with its parameters on the meta device. It will compute on `device`."""
     dtype = getattr(torch, DTYPES[model.dtype].torch_name)
     if model.generic:
-        return GenericStage(model, spec, device).to(dtype)
+        return GenericStage(model, spec, device, group, expert_ranks, context_ranks).to(dtype)
     with torch.device("meta"):
         return Stage(model, spec, group).to(dtype)
 
@@ -159,6 +166,8 @@ def build_stage(
     values: Callable[[str, Sequence[int]], Tensor] | None = None,
     *,
     offloaded: bool = False,
+    expert_ranks: RankGroup = ALONE,
+    context_ranks: RankGroup = ALONE,
 ) -> StageModule:
     """Build one stage, without allocating any other, with the initial values of the whole model.
 
@@ -170,7 +179,7 @@ def build_stage(
     check_model(model)
     check_tensor_parallel(model, group.size)
     dtype = getattr(torch, DTYPES[model.dtype].torch_name)
-    stage = empty_stage(model, spec, device, group)
+    stage = empty_stage(model, spec, device, group, expert_ranks, context_ranks)
     if device == "meta":
         return stage
     for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights

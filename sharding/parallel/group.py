@@ -18,35 +18,41 @@ from sharding.plan.tensor_split import proportional_ranges
 
 
 @dataclass(frozen=True)
-class TensorParallelGroup:
-    """This process among the ranks that compute each layer together."""
+class RankGroup:
+    """This process among the ranks of one kind of split."""
 
     rank: int = 0
     """This process's number in the group."""
     weights: tuple[float, ...] = (1.0,)
     """Share of the work of each rank, in any unit: equal values, or measured speeds of dissimilar devices."""
     processes: dist.ProcessGroup | None = None
-    """The process group for collective calls; None with one rank."""
-    sequence_parallel: bool = False
-    """Whether each rank has only some of the tokens between the layers; see `sharding.parallel.sequence`."""
+    """The process group for collective calls; None with one rank, or if these are all ranks."""
 
     @property
     def size(self) -> int:
         """Number of ranks."""
         return len(self.weights)
 
+    def share(self, count: int) -> range:
+        """Return which of `count` heads, columns, token ids, experts or tokens this rank computes."""
+        return proportional_ranges(count, self.weights)[self.rank]
+
+
+@dataclass(frozen=True)
+class TensorParallelGroup(RankGroup):
+    """This process among the ranks that compute each layer together."""
+
+    sequence_parallel: bool = False
+    """Whether each rank has only some of the tokens between the layers; see `sharding.parallel.sequence`."""
+
     @property
     def splits_tokens(self) -> bool:
         """Whether this rank has only some of the tokens between the layers."""
         return self.sequence_parallel and self.size > 1
 
-    def share(self, count: int) -> range:
-        """Return which of `count` heads, columns or token ids this rank computes."""
-        return proportional_ranges(count, self.weights)[self.rank]
-
 
 ALONE = TensorParallelGroup()
-"""The group of a shard without tensor parallelism."""
+"""The group of a shard without that kind of split."""
 
 
 def copy_to_ranks(x: Tensor, group: TensorParallelGroup) -> Tensor:

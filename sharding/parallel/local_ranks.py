@@ -1,8 +1,14 @@
-"""The local devices of a participant: data parallel ranks, each of which may consist of tensor parallel ranks.
+"""The local devices of a participant, and the groups in which they split a stage.
 
-Rank r is tensor parallel rank `r % tensor_parallel` of data parallel rank `r // tensor_parallel`. Ranks with the same
-data parallel rank compute the same sequences, each a slice of every layer. Ranks with the same tensor parallel rank
-hold the same slices, and DeepSpeed partitions the optimizer state over them.
+| ranks | each has its own | their gradients |
+|---|---|---|
+| data parallel | sequences | are added |
+| expert parallel | sequences, and experts | are added, apart from those of the experts |
+| context parallel | tokens of each sequence | are added |
+| tensor parallel | slice of each layer | belong to different slices |
+
+A `ParameterSlice` says what a rank holds, whatever the kind of split. Ranks that differ only in their data and context
+parallel numbers are *copies*: they hold the same slices, and DeepSpeed partitions the optimizer state over them.
 """
 
 from __future__ import annotations
@@ -10,14 +16,17 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 
-from sharding.parallel.group import ALONE, TensorParallelGroup
+from sharding.local_config import LocalConfig, RankPlace
+from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 
 NEARLY_AS_FAST = 0.8
 """Share of the fastest device's speed from which on another one gets as much work."""
@@ -29,22 +38,29 @@ class LocalRanks:
 
     rank: int = 0
     """0 to world_size - 1."""
-    data_parallel: int = 1
-    """Number of data parallel ranks."""
+    copies: RankGroup = ALONE
+    """The ranks that hold the same slices as this one."""
     tensor: TensorParallelGroup = ALONE
-    """The ranks that compute the same sequences as this one."""
-    same_slices: dist.ProcessGroup | None = None
-    """The ranks that hold the same slices as this one; None: all ranks, because there is no tensor parallelism."""
+    """The ranks that compute the same tokens as this one."""
+    expert: RankGroup = ALONE
+    """The ranks that together hold all experts, and send each other tokens."""
+    context: RankGroup = ALONE
+    """The ranks that together have all tokens of this one's sequences."""
+    slices: RankGroup = ALONE
+    """The ranks that together hold the stage once: the expert and tensor parallel ones."""
+    tokens: RankGroup = ALONE
+    """The ranks that together compute a microbatch once: the data, expert and context parallel ones."""
 
     @property
     def world_size(self) -> int:
         """Number of local devices."""
-        return self.data_parallel * self.tensor.size
+        return self.copies.size * self.slices.size
 
     @property
-    def data_rank(self) -> int:
-        """This process's data parallel rank."""
-        return self.rank // self.tensor.size
+    def process_groups(self) -> list[dist.ProcessGroup | None]:
+        """All groups that this rank exchanges tensors in, in the same order on all ranks. None is that of all ranks."""
+        groups = (self.tensor, self.context, self.expert, self.slices, self.copies, self.tokens)
+        return list(dict.fromkeys([None, *(group.processes for group in groups)]))
 
 
 def calm_gloo_threads() -> None:
@@ -60,43 +76,42 @@ def calm_gloo_threads() -> None:
                     os.sched_setscheduler(int(thread.name), os.SCHED_BATCH, os.sched_param(0))
 
 
-def form_groups(
-    rank: int, data_parallel: int, tensor_weights: Sequence[float], *, sequence_parallel: bool = False
-) -> LocalRanks:
-    """Create the process groups of tensor parallelism. A collective call of all local ranks.
+def form_groups(rank: int, local: LocalConfig) -> LocalRanks:
+    """Create the process groups of a split. A collective call of all local ranks."""
+    places = [local.place_of(other) for other in range(local.world_size)]
 
-    Args:
-        rank: this process's number among all local ranks.
-        data_parallel: number of data parallel ranks.
-        tensor_weights: relative speed of each tensor parallel rank.
-        sequence_parallel: whether these ranks also share the tokens between the layers.
-    """
-    size = len(tensor_weights)
-    if size == 1:
-        return LocalRanks(rank, data_parallel)
-    world_size = data_parallel * size
-    groups = dict[str, Any]()
-    for first in range(0, world_size, size):
-        members = range(first, first + size)
-        group = dist.new_group(members)
-        if rank in members:
-            groups["tensor"] = group
-    for first in range(size):
-        members = range(first, world_size, size)
-        group = dist.new_group(members)
-        if rank in members:
-            groups["same_slices"] = group
-    tensor = TensorParallelGroup(rank % size, tuple(tensor_weights), groups["tensor"], sequence_parallel)
-    return LocalRanks(rank, data_parallel, tensor, groups["same_slices"])
+    @cache  # each group takes memory on a GPU, so kinds of split with the same members share one
+    def processes_of(members: tuple[int, ...]) -> Any:
+        return None if len(members) in (1, local.world_size) else dist.new_group(members)
+
+    def group_by(shared: Callable[[RankPlace], object]) -> RankGroup:
+        """Return this rank among those for which `shared` gives the same value."""
+        members: dict[object, tuple[int, ...]] = defaultdict(tuple)
+        for other, place in enumerate(places):
+            members[shared(place)] += (other,)
+        for ranks in members.values():  # torch needs all ranks to create all groups
+            processes_of(ranks)
+        own = members[shared(places[rank])]
+        return RankGroup(own.index(rank), (1.0,) * len(own), processes_of(own))
+
+    tensor = group_by(lambda place: (place.rows, place.context))
+    return LocalRanks(
+        rank,
+        copies=group_by(lambda place: (place.expert, place.tensor)),
+        tensor=TensorParallelGroup(tensor.rank, local.tensor_weights, tensor.processes, local.sequence_parallel),
+        expert=group_by(lambda place: (place.data, place.context, place.tensor)),
+        context=group_by(lambda place: (place.rows, place.tensor)),
+        slices=group_by(lambda place: (place.data, place.context)),
+        tokens=group_by(lambda place: place.tensor),
+    )
 
 
-def shares_by_speed(speeds: Sequence[float], data_parallel: int) -> tuple[float, ...]:
-    """Return the share of each tensor parallel rank, in proportion to the speeds of all local devices.
+def shares_by_speed(speeds: Sequence[float], ranks: int) -> tuple[float, ...]:
+    """Return the share of each of the tensor parallel `ranks`, in proportion to the speeds of all local devices.
 
     Ranks that hold the same slices get the share of the slowest of them. Devices that are nearly as fast as each other
     get equal shares: two measurements of one device differ, too.
     """
-    ranks = len(speeds) // data_parallel
     slowest = [min(speeds[rank::ranks]) for rank in range(ranks)]
     if min(slowest) >= NEARLY_AS_FAST * max(slowest):
         return (1.0,) * ranks
@@ -108,27 +123,29 @@ class ModelParallelUnit:
 
     def __init__(self, ranks: LocalRanks) -> None:
         self._ranks = ranks
+        # DeepSpeed takes None for "no group", so a rank that is alone needs one of its own. All ranks create all.
+        self._copies = ranks.copies.processes or dist.new_subgroups(ranks.copies.size)[0]
 
     def get_data_parallel_group(self) -> Any:
         """Return the ranks over which ZeRO partitions."""
-        return self._ranks.same_slices
+        return self._copies
 
     def get_data_parallel_world_size(self) -> int:
         """Return the number of these ranks."""
-        return self._ranks.data_parallel
+        return self._ranks.copies.size
 
     def get_data_parallel_rank(self) -> int:
         """Return this process's number among them."""
-        return self._ranks.data_rank
+        return self._ranks.copies.rank
 
     def get_model_parallel_group(self) -> Any:
-        """Return the ranks that compute each layer together."""
-        return self._ranks.tensor.processes
+        """Return the ranks that together hold the stage once."""
+        return self._ranks.slices.processes or dist.group.WORLD
 
     def get_model_parallel_world_size(self) -> int:
         """Return the number of these ranks."""
-        return self._ranks.tensor.size
+        return self._ranks.slices.size
 
     def get_model_parallel_rank(self) -> int:
         """Return this process's number among them."""
-        return self._ranks.tensor.rank
+        return self._ranks.slices.rank

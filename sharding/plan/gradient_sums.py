@@ -53,7 +53,7 @@ def gradient_sums(
         on_gpu: whether the devices are cards. With `local.dtype=auto`, those are assumed to compute in bf16.
         codec_values: the size of the codecs' sums, which travel with the gradient.
     """
-    ranks = local.data_parallel
+    ranks = local.copies
     if ranks == 1:
         return GradientSums(is_whole=True)
     share = max(local.tensor_weights) / sum(local.tensor_weights)

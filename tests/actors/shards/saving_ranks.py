@@ -133,7 +133,7 @@ class Rank:
 
     def train(self, engine, step):
         """Take ROUND steps, and return the hash of the weights and a loss with what the module then computes with."""
-        ids = np.random.default_rng([step, engine.ranks.data_rank]).integers(0, 67, (1, 8)).astype(np.int32)
+        ids = np.random.default_rng([step, engine.ranks.copies.rank]).integers(0, 67, (1, 8)).astype(np.int32)
         for inner in range(step, step + ROUND):
             engine.loss((inner, 0), ids, ids, 1.0)
             if engine.spec.averaging.has_local_steps:

@@ -11,6 +11,7 @@ from torch import Tensor
 from sharding.engine import accumulator, rank_parts, redistribution
 from sharding.engine.accumulator import LEAST_MEMORY, Accumulator
 from sharding.parallel import collectives
+from sharding.parallel.group import RankGroup
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.slices import whole_tensor
 from sharding.plan.gradient_sums import GradientSums
@@ -37,7 +38,10 @@ def on(world_size: int, monkeypatch: pytest.MonkeyPatch) -> ThreadRanks:
 def build(shapes: dict[str, torch.Size], world_size: int, rank: int, sums: GradientSums = LEAST_MEMORY) -> Accumulator:
     """Return the accumulator of a data parallel rank."""
     return Accumulator(
-        {name: whole_tensor(shape) for name, shape in shapes.items()}, LocalRanks(rank, world_size), "cpu", sums
+        {name: whole_tensor(shape) for name, shape in shapes.items()},
+        LocalRanks(rank, RankGroup(rank, (1.0,) * world_size)),
+        "cpu",
+        sums,
     )
 
 

@@ -16,6 +16,7 @@ from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model
 from sharding.optimizers import matrix_updates
 from sharding.optimizers.matrix_updates import MatrixUpdates, share_matrices
+from sharding.parallel.group import RankGroup
 from sharding.parallel.local_ranks import LocalRanks
 from tests.sharding.support.engines import build_engine, parameters
 from tests.sharding.support.threads import ThreadRanks
@@ -100,7 +101,7 @@ def test_local_ranks_share_the_matrices_and_get_all_updates(world_size: int, mon
     gradients = {name: torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in SHAPES.items()}
 
     def work(rank: int, ranks: int = world_size) -> tuple[dict[str, Tensor], set[str], dict[str, Tensor]]:
-        updates = MatrixUpdates(SHAPES, 0.9, LocalRanks(rank, ranks))
+        updates = MatrixUpdates(SHAPES, 0.9, LocalRanks(rank, RankGroup(rank, (1.0,) * ranks)))
         for _ in range(2):
             for name, gradient in gradients.items():
                 updates.take(name, gradient)

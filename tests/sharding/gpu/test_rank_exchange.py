@@ -51,7 +51,7 @@ def outcome(run, local, share=WHOLE, rank=0, rendezvous=""):
     engine = StageEngine(EngineSpec(**sections, stage=stage, train=TRAIN, **place))
     assert engine.sums.is_whole == (share == WHOLE)
     assert ("for every microbatch" in engine.slower_way) == (share == BUCKETS)
-    rows = proportional_ranges(len(IDS), [1.0] * local.data_parallel)[engine.ranks.data_rank]
+    rows = proportional_ranges(len(IDS), [1.0] * local.data_parallel)[engine.ranks.copies.rank]
     ids = IDS[rows.start : rows.stop]
 
     def export():

@@ -21,4 +21,4 @@ from sharding.parallel.local_ranks import shares_by_speed
 def test_shares_follow_the_slowest_device_with_the_same_slices(
     speeds: list[float], data_parallel: int, shares: tuple[float, ...]
 ) -> None:
-    assert shares_by_speed(speeds, data_parallel) == shares
+    assert shares_by_speed(speeds, len(speeds) // data_parallel) == shares

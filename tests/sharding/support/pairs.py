@@ -45,7 +45,7 @@ def loss_error(model, place, **devices):
     with patch("sharding.plan.loss_chunks.FEW_LOGITS", 0):
         for step in range(4):
             rows = np.split(RandomPairs().pairs(PLAN.pairs_of(PassId(step, 0))), local.data_parallel)[
-                engine.ranks.data_rank
+                engine.ranks.copies.rank
             ]
             given = (step, 0), (plain_ids(rows[:, :-1]),), rows[:, 1:].copy()
             if step == 0:
@@ -75,7 +75,7 @@ def divergence_error(place, **devices):
     where = {"local": local, "rank": place.rank, "rendezvous": place.rendezvous, "stage": whole_stage(model)}
     engine = StageEngine(EngineSpec(model=model, optimizer=sgd, train=train, **where))
     for step in range(4):
-        rows = np.split(DistilledRows().microbatch(step, 0), local.data_parallel)[engine.ranks.data_rank]
+        rows = np.split(DistilledRows().microbatch(step, 0), local.data_parallel)[engine.ranks.copies.rank]
         scale = 7 / 5 * DISTILLED_WEIGHT ** (step % 2)  # five of seven labels count
         result = engine.loss((step, 0), (plain_ids(rows[:, :-1]),), rows[:, 1:].copy(), scale / local.data_parallel)
         dist.all_reduce(loss := torch.tensor(result.loss * scale))
