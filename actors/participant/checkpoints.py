@@ -90,6 +90,10 @@ class ManifestHeader:
             "local_data_parallel": spec.local.data_parallel,
             "local_tensor_parallel": spec.local.tensor_parallel,
         }
+        if spec.local.expert_parallel > 1:
+            layout["local_expert_parallel"] = spec.local.expert_parallel
+        if spec.local.context_parallel > 1:
+            layout["local_context_parallel"] = spec.local.context_parallel
         return cls(int(now), spec.shareable_config_text or spec.config_text, dict(protocol), layout)
 
     def attached_to(self, receipt: bytes) -> bytes:

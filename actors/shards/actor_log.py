@@ -39,8 +39,10 @@ def describe_rank(rank: int, local: LocalConfig) -> str:
     text = f"rank {rank} of {local.world_size}"
     if local.world_size == 1:
         return text
-    data_rank, tensor_rank = divmod(rank, local.tensor_parallel)
-    return f"{text} (data {data_rank}, tensor {tensor_rank})"
+    place = local.place_of(rank)
+    expert = f", expert {place.expert}" if local.expert_parallel > 1 else ""
+    context = f", context {place.context}" if local.context_parallel > 1 else ""
+    return f"{text} (data {place.data}{expert}{context}, tensor {place.tensor})"
 
 
 def describe_shard(stage: StageSpec, rank: int, local: LocalConfig) -> str:

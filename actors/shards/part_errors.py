@@ -58,7 +58,7 @@ class PartErrorWatch:
         self.failure = None
         if self._is_out_of_step:
             raise PartFailedError(None, can_go_on=True)
-        allows_blocks = local.data_parallel > 1 and local.tensor_parallel == 1 and not self._spec.model.balanced_layers
+        allows_blocks = 1 < local.data_parallel == local.world_size and not self._spec.model.balanced_layers
         with noting_errors(allows_blocks=allows_blocks) as noted:
             try:
                 yield

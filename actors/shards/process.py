@@ -170,7 +170,7 @@ class ShardProcess:
             is_holder=spec.is_holder,
             in_flight=most_in_flight(spec),
             needed_memory=participant_memory(dataclasses.replace(spec, local=self._local))
-            if spec.local.data_parallel > 1
+            if spec.local.copies > 1
             else None,
             memory_share=(spec.needs.gpus or 1.0) * spec.needs.memory_share,
             reserved_bytes=linked_memory(spec, spec.stage, uses_nccl=spec.needs.gpus >= 1) if spec.direct else 0,

@@ -1,8 +1,8 @@
 """The local devices of one participant as Ray actors.
 
-With several devices, each data parallel rank gets its slice of a microbatch (along the batch), and all its tensor
-parallel ranks get the same one. So all ranks run in lockstep, and their collectives meet. Large activations are in
-memory that the ranks share with this process, and so is a flat gradient, which is their parts one after the other.
+With several devices, each data or expert parallel rank gets its rows of a microbatch, and all its tensor parallel
+ranks get the same ones. So all ranks run in lockstep, and their collectives meet. Large activations are in memory that
+the ranks share with this process, and so is a flat gradient, which is their parts one after the other.
 """
 
 from __future__ import annotations
@@ -134,8 +134,7 @@ class RayShardGroup:
         number: int = 0,
     ) -> None:
         self._spec = spec
-        self._data_parallel = spec.local.data_parallel
-        self._tensor_parallel = spec.local.tensor_parallel
+        self._local = spec.local
         self._gradient_length = 0
         self._times = ShardTimes()
         self._vectors = SharedVectors()
@@ -198,7 +197,8 @@ class RayShardGroup:
             await self._open_channels("listen_beside", self._link_channels)
         if len(self._link_channels) == len(self._actors):
             number = 1 + secrets.randbits(62)
-            endpoint = Endpoint(number, (), secrets.token_bytes(SECRET_BYTES), tensor_parallel=self._tensor_parallel)
+            secret = secrets.token_bytes(SECRET_BYTES)
+            endpoint = Endpoint(number, (), secret, tensor_parallel=self._local.tensor_parallel)
         built: list[BuiltStage] = await self._answers(self._call_all("build", endpoint))
         self._is_built = True
         self._gradient_length = sum(one.gradient_length for one in built)
@@ -220,13 +220,14 @@ class RayShardGroup:
 
     async def run(self, job: Job, tensors: tuple[Array, ...]) -> JobResult:
         """Run a job on these tensors; its own payload is not used."""
-        weights = (1.0,) * self._data_parallel
+        local = self._local
+        weights = (1.0,) * local.row_ranks
         sequences = proportional_ranges(len(tensors[0]), weights) if tensors else (range(0),) * len(weights)
         kind = (job.kind, job.purpose)
         async with self._order:
             handover = await self._handovers.begin(kind, tensors)
             calls = [
-                self._begin_job(rank, job, tensors, sequences[rank // self._tensor_parallel], handover)
+                self._begin_job(rank, job, tensors, sequences[local.place_of(rank).rows], handover)
                 for rank in range(len(self._actors))
             ]
         began = time.monotonic()
@@ -238,7 +239,7 @@ class RayShardGroup:
             seconds = time.monotonic() - began
             return JobResult((), 0.0, seconds, self._times, not_finite=NotFinite.RESULT, failure=error.failure)
         answers = [one.result if isinstance(one, WrittenResult) else one for one in returned]
-        results = answers[:: self._tensor_parallel]
+        results = answers[:: local.tensor_parallel]
         times = self._times = max((answer.times for answer in answers), key=lambda times: times.total)
         for place in (NotFinite.RESULT, NotFinite.INPUT):  # one rank's bad result spoils the work of all
             if any(answer.not_finite is place for answer in answers):
@@ -250,9 +251,9 @@ class RayShardGroup:
         first = dataclasses.replace(results[0], times=times, attention_logit=logit, named_sums=named_sums)
         if not tensors:
             return first
-        tensors = handover.joined(returned[:: self._tensor_parallel])
+        tensors = handover.joined(returned[:: local.tensor_parallel])
         self._handovers.note(kind, tensors)
-        if self._data_parallel == 1:
+        if local.row_ranks == 1:
             return dataclasses.replace(first, tensors=tensors)
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds = max(result.seconds for result in results)
@@ -264,7 +265,7 @@ class RayShardGroup:
     def _begin_job(self, rank: int, job: Job, tensors: tuple[Array, ...], rows: range, handover: Handover) -> Any:
         """Start a job on a rank's rows; return an awaitable."""
         if rank in self._channels:
-            shared, descriptors = handover.for_rank(rows, returns=rank % self._tensor_parallel == 0)
+            shared, descriptors = handover.for_rank(rows, returns=self._local.place_of(rank).tensor == 0)
             if descriptors:
                 return self._channels[rank].call("run", job, shared, descriptors=descriptors, kept=handover)
         return self._call(rank, "run", job, tuple(array[rows.start : rows.stop] for array in tensors))
@@ -303,7 +304,7 @@ class RayShardGroup:
 
     async def call(self, call: ShardCall) -> list[Any]:
         """Carry out an extension's work; return the answer of each rank that takes part."""
-        ranks = len(self._actors) if call.on_all_ranks else self._tensor_parallel
+        ranks = len(self._actors) if call.on_all_ranks else self._local.tensor_parallel
         async with self._order:
             calls = [self._call(rank, "call", call) for rank in range(ranks)]
         return await self._answers(calls)

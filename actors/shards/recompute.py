@@ -79,8 +79,8 @@ def recompute(
     assert isinstance(request.given, tuple)
     if request.given_digest and request.given_digest != tensors_digest(request.given):
         return Recomputed(request.number, *np.full((2, 2, PROJECTIONS), np.nan))
-    data_rank, tensor_rank = divmod(rank, spec.local.tensor_parallel)
-    rows = proportional_ranges(len(request.given[0]), (1.0,) * spec.local.data_parallel)[data_rank]
+    place = spec.local.place_of(rank)
+    rows = proportional_ranges(len(request.given[0]), (1.0,) * spec.local.row_ranks)[place.rows]
     given, sent, gradient, returned = (
         tuple(array[rows.start : rows.stop] for array in arrays)
         for arrays in (request.given, request.sent, request.gradient, request.returned)
@@ -102,12 +102,12 @@ def recompute(
         scale = 1.0 if train.has_pairs else loss_scale(train, Purpose.TRAIN, labels_BT, counted)
         backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
     seed = int.from_bytes(request.seed)
-    noise = np.random.default_rng([seed, data_rank, *spec.name.encode()])  # or two twins would be unlucky together
+    noise = np.random.default_rng([seed, place.rows, *spec.name.encode()])  # or two twins would be unlucky together
     perturb = partial(_perturbed, noise) if request.perturbed else None
     on_device = nullcontext() if direct is None else direct.sending_from_device()
     with engine.using_weights() if request.common else nullcontext(), on_device:
         results = engine.recompute(request.step, x, labels_BT, backward, perturb, request.index, columns_in(given))
-    if tensor_rank:
+    if place.tensor:
         return None
     claimed_2P, own_2P = np.zeros((2, 2, PROJECTIONS))
     for way, (theirs, ours) in enumerate(zip((y, returned), results, strict=True)):

@@ -368,7 +368,7 @@ class Shard:
             self._guard.test_result(lambda: math.isfinite(loss) and are_finite(outputs) and not self._has_bad_step)
             if self._guard.has_bad_result or (self.errors.failure and not self.not_finite):
                 self.not_finite = NotFinite.RESULT
-        return (() if self.not_finite or self._rank % self._spec.local.tensor_parallel else outputs), loss
+        return (() if self.not_finite or self._spec.local.place_of(self._rank).tensor else outputs), loss
 
     def _run(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Compute a job under the lock, with the tests of its input and any injected fault around it."""

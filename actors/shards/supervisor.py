@@ -161,7 +161,7 @@ class ShardSupervisor:
         """The group that is replaced as soon as its stacks are recorded."""
         self._recomputes = False
         """Whether a pass has run out of memory, so that new shards get activation checkpointing."""
-        self._may_keep_sums = spec.local.data_parallel > 1 and spec.trains
+        self._may_keep_sums = spec.local.copies > 1 and spec.trains
         """Whether data parallel ranks may use their spare memory. They may not once a shard has run out of it."""
 
     async def open(self) -> None:
@@ -270,7 +270,7 @@ class ShardSupervisor:
         spec = prepared.spec
         if self._recomputes:
             spec = dataclasses.replace(spec, local=dataclasses.replace(spec.local, activation_checkpointing=True))
-        if spec.local.data_parallel > 1 and not self._may_keep_sums:
+        if spec.local.copies > 1 and not self._may_keep_sums:
             spec = dataclasses.replace(spec, needs=dataclasses.replace(spec.needs, memory_share=0.0))
         group = self._group = self._make(spec, lambda reason: self._lost(number, reason), number)
         self._is_building = True

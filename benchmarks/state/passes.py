@@ -31,6 +31,7 @@ from actors.shards.ray_group import RayShardGroup
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from actors.transport.wire.frame import new_payload, split_payload
 from actors.transport.wire.values import TensorSpec
+from sharding.local_config import LocalConfig
 from sharding.zero.heap import keep_heap
 
 RANKS = 8
@@ -63,8 +64,7 @@ def _serve(paths: SimpleQueue[str]) -> None:
 async def group_of(paths: Sequence[str], tensor_parallel: int = 1) -> RayShardGroup:
     """Return a group of the ranks that listen at these paths, without Ray's actors."""
     group = RayShardGroup.__new__(RayShardGroup)
-    group._data_parallel = len(paths) // tensor_parallel
-    group._tensor_parallel = tensor_parallel
+    group._local = LocalConfig(data_parallel=len(paths) // tensor_parallel, tensor_parallel=tensor_parallel)
     group._order = asyncio.Lock()
     group._actors = list(paths)
     group._channels = {rank: await DirectChannel.open(path) for rank, path in enumerate(paths)}

@@ -59,7 +59,7 @@ class Boundaries:
         self._links = links
         self._endpoint = endpoint
         self._rank = rank
-        self._data_rank, self._tensor_rank = divmod(rank, spec.local.tensor_parallel)
+        self._place = spec.local.place_of(rank)
         self._results: dict[Key, _Result] = {}
         """The oldest first."""
         self._lock = threading.Lock()
@@ -75,13 +75,13 @@ class Boundaries:
         except TransferError:  # the reader is lost, so nobody will ask
             readers = 1
         copies = min(self._spec.local.tensor_parallel, readers)
-        if self._tensor_rank < copies:
+        if self._place.tensor < copies:
             key = (RESULT, job.number)
             offer = self._links.offers.put(key, result_BTD)
-            self._results[key] = _Result(offer, len(range(self._tensor_rank, readers, copies)))
+            self._results[key] = _Result(offer, len(range(self._place.tensor, readers, copies)))
             self._drop_old_results()
         rows, tokens, _ = result_BTD.shape
-        first_rank = self._rank - self._tensor_rank
+        first_rank = self._rank - self._place.tensor
         return np.array(
             [(self._endpoint, job.number, first_rank, copies, row, tokens) for row in range(rows)], np.int64
         )
@@ -98,7 +98,7 @@ class Boundaries:
     def fetch(self, request: FetchTensor) -> tuple[Tensor, list[Future[None]]]:
         """Begin to pull this rank's rows, in any thread. Call `keep` if all pulls succeed."""
         spec = self._spec
-        rows = proportional_ranges(len(request.handle), (1.0,) * spec.local.data_parallel)[self._data_rank]
+        rows = proportional_ranges(len(request.handle), (1.0,) * spec.local.row_ranks)[self._place.rows]
         handle_BH = request.handle[rows.start : rows.stop].tolist()
         dtype = message_format(spec.codec.at(request.boundary), spec.model, Direction.FORWARD).plain_dtype
         shape = (len(rows), handle_BH[0][Handle.TOKENS], spec.model.boundary_width)
@@ -110,7 +110,7 @@ class Boundaries:
             first, *others = of_rank
             target = values_BTD[filled : filled + 1 + len(others)]
             filled += len(target)
-            rank = first_rank + self._tensor_rank % first[Handle.COPIES]
+            rank = first_rank + self._place.tensor % first[Handle.COPIES]
             start = first[Handle.ROW] * target[0].numel()
             pulls.append(self._links.pull(request.peer, rank, (RESULT, first[Handle.JOB]), start, target))
         return values_BTD, pulls

@@ -63,7 +63,8 @@ class DirectRank:
         self.address = links.address
         local = spec.local
         weights = engine.ranks.tensor.weights
-        self.split = f"{local.data_parallel} {weights} {local.zero_stage} {engine.computes_on.compute_type}"
+        degrees = f"{local.data_parallel} {local.expert_parallel} {local.context_parallel}"
+        self.split = f"{degrees} {weights} {local.zero_stage} {engine.computes_on.compute_type}"
         """See `Endpoint`."""
         self.boundaries = Boundaries(spec, rank, links, endpoint)
         self._length = trained_parameters(spec.model, spec.stage)
@@ -115,7 +116,7 @@ class DirectRank:
         def fetched(failure: events.TransferFailure | None) -> events.TensorFetched:
             if failure is None:
                 self.boundaries.keep(request, values)
-            is_copy = self._rank % self._spec.local.tensor_parallel > 0
+            is_copy = self._spec.local.place_of(self._rank).tensor > 0
             return events.TensorFetched(request.number, 0 if is_copy else values.nbytes, failure)
 
         return _after(pulls, fetched)
