@@ -68,6 +68,10 @@ def describe_ranks(local: LocalConfig, compute_type: str) -> str:
     """Return how a participant uses its devices, as `tensor parallel 2, data parallel 1, ZeRO 1`."""
     local = local.for_device()
     parts = [f"tensor parallel {local.tensor_parallel}", f"data parallel {local.data_parallel}"]
+    if local.expert_parallel > 1:
+        parts.append(f"expert parallel {local.expert_parallel}")
+    if local.context_parallel > 1:
+        parts.append(f"context parallel {local.context_parallel}")
     parts.append(f"ZeRO {local.zero_stage_with(compute_type)}")
     if local.offload != "none":
         parts.append(f"offload to {local.offload}")

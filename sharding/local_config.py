@@ -15,6 +15,10 @@ DeviceKind = Literal["auto", "cpu", "cuda", "mps"]
 ComputeType = Literal["model", "auto", "fp32", "bf16"]
 OffloadPlace = Literal["none", "cpu", "disk"]
 Switch = bool | Literal["auto"]
+SPLITS = ("data_parallel", "expert_parallel", "context_parallel", "tensor_parallel")
+"""The settings whose product is the number of a participant's ranks."""
+TRAINING_SPLITS = SPLITS[:3]
+"""Those of them that generation has no use for."""
 
 
 class RankPlace(NamedTuple):
@@ -132,6 +136,19 @@ class LocalConfig:
     def copies(self) -> int:
         """Number of ranks that hold the same slices of the parameters. ZeRO partitions their state among them."""
         return self.data_parallel * self.context_parallel
+
+    @property
+    def full_size_gpus(self) -> int:
+        """Number of GPUs that must have room for the largest rank. Unequal tensor shares stand for unequal GPUs."""
+        return self.world_size // self.tensor_parallel if self.tensor_shares else self.world_size
+
+    def unsplit(self, data_parallel: int = 1) -> LocalConfig:
+        """Return the settings with this many data parallel ranks, and no other split."""
+        return replace(self, data_parallel=data_parallel, expert_parallel=1, context_parallel=1, tensor_parallel=1)
+
+    def rank_tokens(self, sequences: int, tokens: int) -> int:
+        """Return how many tokens of a microbatch the busiest rank computes, if each sequence has `tokens`."""
+        return -(-sequences // self.row_ranks) * -(-tokens // self.context_parallel)
 
     def place_of(self, rank: int) -> RankPlace:
         """Return a rank's number in each kind of split. The ranks that exchange the most are neighbours."""

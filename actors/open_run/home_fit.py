@@ -93,7 +93,7 @@ def _shortages(
 ) -> Iterator[Shortage]:
     local = replace(run.local if free.has_bf16 or not free.gpus else without_bf16(run), **choice)
     needs = [joined_memory(replace(run, local=local), stage, on_gpu=bool(free.gpus)) for stage in stages]
-    cards = sorted(free.gpus, reverse=True)[: local.data_parallel if local.tensor_shares else local.world_size]
+    cards = sorted(free.gpus, reverse=True)[: local.full_size_gpus]
     if cards and (needed := max(one.gpu.total for one in needs)) > cards[-1]:
         yield Shortage(needed, cards[-1], "a GPU")
     if (needed := local.world_size * max(one.machine.total for one in needs)) > free.machine:

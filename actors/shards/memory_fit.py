@@ -140,7 +140,7 @@ def linked_memory(run: ParticipantSections, stage: StageSpec, *, uses_nccl: bool
     replicas = max(layout.replicas, layout.max_replicas) + layout.spares
     average = (replicas > 1) * FP32 * math.ceil(trained_parameters(run.model, stage) / run.local.world_size)
     neighbours = (not stage.embedding) + (not stage.head)
-    tokens = math.ceil(run.train.microbatch_size / run.local.data_parallel) * run.train.seq_len
+    tokens = run.local.rank_tokens(run.train.microbatch_size, run.train.seq_len)
     boundary = max(0, stage.index - stage.head)
     result = tokens * boundary_bytes_per_token(run.codec.at(boundary), run.model, Direction.FORWARD)
     results = bool(neighbours) * math.ceil(result) * (kept_for_checks(run) + most_in_flight(run))
@@ -205,7 +205,7 @@ def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | N
     taken = 0.0
     for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
         # At best, the largest shards get the emptiest cards. With unequal shares, the estimate is that of the largest.
-        taken += spec.needs.gpus * (spec.local.data_parallel if spec.local.tensor_shares else spec.local.world_size)
+        taken += spec.needs.gpus * spec.local.full_size_gpus
         available = cards[min(len(cards), math.ceil(taken - 1e-6)) - 1] * spec.needs.gpus
         on_card = estimate.gpu.total
         if free.has_nvlink and spec.needs.gpus >= 1:  # ranks that share a GPU do not use NCCL

@@ -53,6 +53,7 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
+from sharding.local_config import TRAINING_SPLITS
 
 ASK_S = 1.0
 NEXT_RUN = "the club is starting its next run"
@@ -331,7 +332,7 @@ class GuestCommand:
         learned = [(notice.host, one) for one in dict.fromkeys([*notice.contacts, *relays]) if one not in known]
         ticket = replace(ticket, addresses=(*ticket.addresses, *learned))
         of_host = [*notice.local_settings, *[f"serve.chat_tokens={notice.chat_tokens}"] * bool(notice.chat_tokens)]
-        to_serve = ["local.data_parallel=1"] if notice.serves else []  # such ranks only train
+        to_serve = [f"local.{name}=1" for name in TRAINING_SPLITS] if notice.serves else []
         config = self._system.ticket_config(ticket, self._folder, [*of_host, *self.settings, *to_serve])
         given = [key for setting in self.settings for key in from_argument(setting)]
         config = seated(config, notice, ticket.name, given, self._system.free_memory)

@@ -130,7 +130,7 @@ def _check_pairs(config: RunConfig) -> None:
         raise ConfigError("train.objective=dpo takes one data.source, and no data.mix. Put the files into one folder.")
     together = "both answers of a pair" if train.has_pairs else "a row and the base model's copy of it"
     for local in variants(config.local).values():
-        if train.microbatch_size % (sequences := 2 * local.data_parallel):
+        if train.microbatch_size % (sequences := 2 * local.row_ranks):
             raise ConfigError(
                 f"With train.objective={train.objective}, {together} are computed on one device, so "
                 f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."

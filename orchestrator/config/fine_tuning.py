@@ -36,7 +36,7 @@ def tuning_defaults(config: RunConfig, given: Given) -> Given:
     roster = invited_roster(config)
     if not config.site.trains or (roster and has_former_defaults(roster.version)):
         return {}
-    size = MICROBATCH_SIZE * config.local.data_parallel
+    size = MICROBATCH_SIZE * config.local.row_ranks
     defaults: Given = {"train.seq_len": "auto", "train.num_microbatches": max(MICROBATCHES, config.layout.replicas)}
     if not config.data.mix:
         defaults["data.source"] = ""  # a command that trains refuses this

@@ -7,7 +7,7 @@ import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 
 from orchestrator.config.run_config import ConfigError, RunConfig
-from sharding.local_config import LocalConfig
+from sharding.local_config import SPLITS, LocalConfig
 from sharding.plan.tensor_split import check_tensor_parallel
 from sharding.zero.deepspeed_config import check_conflicts, check_values
 
@@ -29,11 +29,14 @@ def check_local(config: RunConfig) -> None:
     most_ranks = max(local.tensor_parallel for local in found.values())
     for key, local in found.items():
         if local.device == "mps" and local.world_size > 1:
-            raise ConfigError(f"{key}.device=mps is one GPU: set {key}.data_parallel and {key}.tensor_parallel to 1.")
-        if sequences < local.data_parallel:
+            splits = " and ".join(f"{key}.{name}" for name in SPLITS if getattr(local, name) > 1)
+            raise ConfigError(f"{key}.device=mps is one GPU: set {splits} to 1.")
+        if sequences < local.row_ranks:
+            names = [name for name in ("data_parallel", "expert_parallel") if getattr(local, name) > 1]
+            splits = " x ".join(f"{key}.{name}={getattr(local, name)}" for name in names)
             raise ConfigError(
-                f"train.microbatch_size={sequences} cannot be split over {key}.data_parallel={local.data_parallel} "
-                "ranks, because each needs a sequence. Use larger microbatches or fewer ranks."
+                f"train.microbatch_size={sequences} cannot be split over {splits} ranks, because each needs a "
+                f"sequence: set train.microbatch_size={local.row_ranks}, or use fewer ranks."
             )
         try:
             check_tensor_parallel(model, local.tensor_parallel)

@@ -54,6 +54,8 @@ _NAMES = {
     "data.holdout": "val_set_size validation_split test_size",
     "layout.stages": "pipeline_parallel_size pipeline_model_parallel_size pipeline_parallel_degree num_stages pp",
     "local.tensor_parallel": "tensor_parallel_size tensor_model_parallel_size tensor_parallel_degree tp",
+    "local.expert_parallel": "expert_parallel_size expert_model_parallel_size expert_parallel_degree ep",
+    "local.context_parallel": "context_parallel_size context_parallel_degree sequence_parallel_size cp",
     "local.dtype": "precision mixed_precision torch_dtype",
     "local.activation_checkpointing": "gradient_checkpointing",
     "averaging.interval": "local_steps inner_steps sync_every",

@@ -11,6 +11,7 @@ from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import user_settings
 from orchestrator.environment.output.shareable import shareable
+from sharding.local_config import TRAINING_SPLITS
 
 KEPT_FOR_SERVING = ("serve.chat_tokens", "serve.draft_model")
 """A training run's config has these for the time when its model is served."""
@@ -36,11 +37,12 @@ class ServingSettings(ConfigExtension):
         if config.checkpoint.url:
             raise ConfigError("A run with serve.only writes no checkpoints. Start it with `tessera serve`.")
         for key, local in variants(config.local).items():
-            if local.data_parallel > 1:
-                raise ConfigError(
-                    f"{key}.data_parallel={local.data_parallel} has no use without training. Use "
-                    f"{key}.tensor_parallel, or more replicas."
-                )
+            for name in TRAINING_SPLITS:
+                if (ranks := getattr(local, name)) > 1:
+                    raise ConfigError(
+                        f"{key}.{name}={ranks} has no use without training. Use {key}.tensor_parallel, or more "
+                        "replicas."
+                    )
 
     def defaults(self, config: RunConfig) -> Mapping[str, object]:
         """On one's own cluster, tasks score checkpoints, unless the stages answer anyway and can give scores."""

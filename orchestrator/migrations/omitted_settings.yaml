@@ -47,12 +47,13 @@ layout: {
 local: {
   data_parallel: 1, tensor_parallel: 1, tensor_shares: [], sequence_parallel: false, zero_stage: 1, device: auto,
   threads: 1, dtype: model, offload: none, offload_dir: "", activation_checkpointing: false, compile: false,
-  deepspeed: {}, ignore_memory_estimate: false, overrides: [], kept_microbatches: 0,
+  deepspeed: {}, ignore_memory_estimate: false, overrides: [], kept_microbatches: 0, expert_parallel: 1,
+  context_parallel: 1,
 }
 local.overrides[]: {
   who: "", data_parallel: null, tensor_parallel: null, tensor_shares: null, sequence_parallel: null, zero_stage: null,
   device: null, threads: null, dtype: null, offload: null, offload_dir: null, activation_checkpointing: null,
-  compile: null, deepspeed: null, ignore_memory_estimate: null,
+  compile: null, deepspeed: null, ignore_memory_estimate: null, expert_parallel: null, context_parallel: null,
 }
 consensus: {
   liars: 0, check_share: 0.0,

@@ -11,6 +11,7 @@ from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.specs import fault_schedule
+from sharding.local_config import SPLITS
 
 LIMITS = ("up_mbps", "gb_per_day", "hours", "compute_share")
 
@@ -37,7 +38,7 @@ def unplayed_ranks(config: RunConfig) -> Iterator[SettingNotApplied]:
     sections = {"local": config.local}
     overrides = {f"local.overrides[{number}]": entry for number, entry in enumerate(config.local.overrides)}
     for name, section in (*sections.items(), *overrides.items()):
-        for key in ("data_parallel", "tensor_parallel"):
+        for key in SPLITS:
             if (ranks := getattr(section, key) or 1) > 1:
                 yield SettingNotApplied.of(f"{name}.{key}", ranks, "tessera.testing computes on one rank", 1)
 
@@ -45,10 +46,10 @@ def unplayed_ranks(config: RunConfig) -> Iterator[SettingNotApplied]:
 def on_one_rank(config: RunConfig) -> RunConfig:
     """Return the config with one rank for each participant. ZeRO keeps its stage, and has nothing to split."""
     overrides = [
-        replace(entry, data_parallel=None, tensor_parallel=None, tensor_shares=None, sequence_parallel=None)
+        replace(entry, **dict.fromkeys(SPLITS), tensor_shares=None, sequence_parallel=None)
         for entry in config.local.overrides
     ]
-    local = replace(config.local, data_parallel=1, tensor_parallel=1, tensor_shares=[], sequence_parallel=False)
+    local = replace(config.local.unsplit(), tensor_shares=[], sequence_parallel=False)
     return replace(config, local=replace(local, overrides=overrides))
 
 

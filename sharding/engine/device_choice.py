@@ -149,7 +149,7 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool
             "a smaller train.microbatch_size": in_pass,
             "a smaller serve.cache_mb": serves,
             "local.dtype=auto": on_gpu and local.dtype in ("model", "fp32"),
-            "local.zero_stage=3": not serves and local.data_parallel > 1 and local.zero_stage < 3,
+            "local.zero_stage=3": not serves and local.copies > 1 and local.zero_stage < 3,
             "local.offload=cpu": not serves and on_gpu and local.for_device().offload == "none",
             "local.offload=disk": not serves and not on_gpu and local.offload != "disk",
             "a larger GPU by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),

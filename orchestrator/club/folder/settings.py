@@ -29,6 +29,7 @@ from orchestrator.inference.evaluation.scheduled import check_tasks
 from orchestrator.migrations.stored_settings import completed, omitted
 from orchestrator.run.participants.run_settings import flat, is_decided, may_share, shared_meaning
 from sharding.generic.version import requirement
+from sharding.local_config import TRAINING_SPLITS
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE
 
 FIXED = (
@@ -183,8 +184,8 @@ def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
     given = with_noticed_sources(given, notice) | {"data.fingerprint": notice.data.fingerprint}
     if notice.serves:
         given |= {"data.source": NO_CORPUS, "data.mix": []}
-        given["local.data_parallel"] = 1  # such ranks only train
-        given["local.overrides"] = [{**one, "data_parallel": None} for one in given["local.overrides"]]
+        given |= {f"local.{name}": 1 for name in TRAINING_SPLITS}
+        given["local.overrides"] = [entry | dict.fromkeys(TRAINING_SPLITS) for entry in given["local.overrides"]]
     return with_club_store(validated(verbatim(given)), notice, config.checkpoint.url)
 
 

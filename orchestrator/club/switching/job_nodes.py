@@ -121,8 +121,7 @@ def _tried_here(local: LocalConfig, console: Console) -> Node:
     node = Node(socket.gethostname(), free_memory().gpus)
     if node.gpus:
         try:
-            all_gpus = replace(local, tensor_parallel=1, data_parallel=len(node.gpus))
-            check_own_devices(RunConfig(local=all_gpus), console)
+            check_own_devices(RunConfig(local=local.unsplit(len(node.gpus))), console)
         except DeviceError as error:
             return replace(node, problem=str(error))
     return replace(node, needs_host_transfers=os.environ.get(NO_DIRECT_TRANSFERS) == "1")

@@ -70,7 +70,7 @@ def with_memory_shares(specs: Group, machines: Sequence[str]) -> list[Participan
 
     They start at the same time, so each would otherwise take all that is free for its own.
     """
-    if all(spec.local.data_parallel == 1 for spec in specs):  # only data parallel ranks have a use for it
+    if all(spec.local.copies == 1 for spec in specs):  # only ranks that add up their gradients have a use for it
         return list(specs)
     needs = []
     totals: dict[str, int] = defaultdict(int)

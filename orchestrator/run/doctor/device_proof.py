@@ -153,7 +153,7 @@ def _check_own_bus(cards: int, console: Console) -> None:
     elif bus.is_broken:
         raise DeviceError(
             f"This machine does not take part, because {bus.problem}. Use one GPU, with local.data_parallel=1 and "
-            "local.tensor_parallel=1."
+            "local.tensor_parallel=1, and without expert or context parallelism."
         )
     elif bus.problem:
         text = f"the bus between the GPUs could not be checked: {bus.problem}"

@@ -51,18 +51,14 @@ from orchestrator.run.participants.run_settings import SOURCE, check_free, may_s
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 from sharding.generic.version import installed_version, requirement
-from sharding.local_config import Ranks, Share
+from sharding.local_config import SPLITS, Ranks, Share
 from sharding.packages import installer
 from sharding.pretrained.published import has_bitsandbytes
 
 INSTALL_TIMEOUT_S = 3600
 QUIET_PORTS = range(61_000, 65_536)
 """Linux gives none of these to other programs by itself, so one that is free now stays so while Ray starts."""
-RANKS: dict[str, Any] = {
-    "local.data_parallel": Ranks,
-    "local.tensor_parallel": Ranks,
-    "local.tensor_shares": list[Share],
-}
+RANKS: dict[str, Any] = {**{f"local.{name}": Ranks for name in SPLITS}, "local.tensor_shares": list[Share]}
 REPORTS = JOINED_REPORTS
 WHAT_IS_SENT = "Other participants get what this machine computes, and its address, speed and memory size."
 

@@ -215,7 +215,7 @@ def _local(config: RunConfig) -> Notes:
             yield SettingNotApplied.of(f"{prefix}.sequence_parallel", True, "it needs tensor_parallel=2 or more")
         if written.offload_dir and all(one.offload != "disk" for one in users):
             yield SettingNotApplied.of(f"{prefix}.offload_dir", shareable(local.offload_dir), "it needs offload=disk")
-        has_one_rank = all(one.data_parallel == 1 and one.offload == "none" for one in users)
+        has_one_rank = all(one.copies == 1 and one.offload == "none" for one in users)
         if written.zero_stage in (2, 3) and has_one_rank and RANKS not in config.checkpoint.unset:
             reason = "data_parallel=1 leaves nothing to split"
             yield SettingNotApplied.of(f"{prefix}.zero_stage", local.zero_stage, reason)
