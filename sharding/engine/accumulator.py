@@ -3,17 +3,15 @@
 That order is one flat fp32 vector of all parameters of the stage, in the order of the module, of which each local rank
 has a part. It does not depend on the layout, so that dissimilar participants can average.
 
-During the step, a rank accumulates the parameters as it holds them: whole, or slices with tensor parallelism. Slices
-are put together once in a step, by `export`. A data parallel rank with room for it sums its own gradients of all of
-them, and `export` adds these sums with one reduce-scatter. Otherwise it has only its part of the sum, and
-`GradientBuckets` brings it the gradients of every microbatch. `sharding.plan.gradient_sums` chooses.
+During the step, a rank accumulates the parameters as it holds them: whole, or as slices, which `SliceSums` completes
+once in a step. Ranks that hold the same slices add their gradients. One with room for it sums all of its own first,
+and `export` adds these sums with one reduce-scatter. Otherwise it has only its part of the sum, and `GradientBuckets`
+brings it the gradients of every microbatch. `sharding.plan.gradient_sums` chooses.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import torch
@@ -21,13 +19,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from sharding.accelerators import with_float64
+from sharding.engine.gradient_buckets import GradientBuckets
 from sharding.engine.rank_parts import RankParts
-from sharding.engine.redistribution import Redistribution
+from sharding.engine.slice_sums import SlicedGradient, SliceSums
 from sharding.optimizers.host_kernels import host_kernels
 from sharding.optimizers.reproducible import CHUNK, chunks
 from sharding.parallel.collectives import sum_rows
 from sharding.parallel.local_ranks import LocalRanks
-from sharding.parallel.pieces import Piece, gather_layout
 from sharding.parallel.slices import ParameterSlice
 from sharding.plan.gradient_sums import GradientSums
 
@@ -72,7 +70,7 @@ class Accumulator:
         self._sent: set[str] = set()
         """Parameters of a whole sum whose elements outside this rank's part count as zero, as others have them now."""
         self._has_unsent = False
-        self._slices_to_parts: Redistribution | None = None
+        self._slice_sums: SliceSums | None = None
 
     def add(self, name: str, gradient: Tensor) -> None:
         """Add one microbatch's gradient of what this rank holds of a parameter. A collective call."""
@@ -130,6 +128,10 @@ class Accumulator:
         It may be the sum itself: copy it before the sum changes, and `clear` any parameter that you write to.
         More gradients and another export may follow.
         """
+        return flat_part(self.total())
+
+    def total(self) -> Tensor | SlicedGradient:
+        """Return what `export` does, but leave slices on the ranks that hold them. A collective call."""
         if self._buckets is not None:
             self._buckets.finish()
         while self._cleared:
@@ -143,24 +145,11 @@ class Accumulator:
             sum_rows(self._kept.view(ranks.copies.size, -1), ranks.copies.rank, ranks.copies.processes)
             self._sent = set(self._slices)
         self._has_unsent = False
-        return self._sum if self._ranks.slices.size == 1 else self._put_together()
-
-    def _put_together(self) -> Tensor:
-        """Return this rank's part of the vector of whole parameters, from the sums of all ranks' slices."""
-        device = self._sum.device
-        if self._slices_to_parts is None:
-            own = {}
-            for name, held in self._slices.items():
-                _, there = self._held.common(name)
-                counts = held.partial_gradient or self._ranks.tensor.rank == 0
-                own[name] = Piece.of(held, there.start, there.stop) if counts else Piece()
-            sources = gather_layout(own, self._ranks.world_size, device)
-            targets = self._exported.layout(self._slices)
-            self._slices_to_parts = Redistribution(sources, targets, self._ranks.rank, device, adds=True)
-        part = torch.empty(self._exported.length, dtype=torch.float32, device=device)
-        for name, values in self._slices_to_parts.run(lambda name: self._sum[self._held.common(name)[0]]):
-            part[self._exported.common(name)[0]] = values
-        return part
+        if self._ranks.slices.size == 1:
+            return self._sum
+        if self._slice_sums is None:
+            self._slice_sums = SliceSums(self._slices, self._held, self._exported, self._ranks, self._sum.device)
+        return self._slice_sums.complete(self._sum)
 
     def all_gather(self, average: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield the averaged gradient of each whole parameter. A collective call.
@@ -194,8 +183,19 @@ class Accumulator:
         self._cleared.update(self._slices if names is None else names)
 
 
-def sum_of_squares(values: Tensor) -> float:
-    """Return the sum of the squares of a flat tensor, computed in float64."""
+def flat_part(gradient: Tensor | SlicedGradient) -> Tensor:
+    """Return this rank's part of the vector of whole parameters. A collective call."""
+    return gradient.flat() if isinstance(gradient, SlicedGradient) else gradient
+
+
+def sum_of_squares(values: Tensor | SlicedGradient) -> float:
+    """Return the sum of the squares of a flat tensor or of a rank's pieces, computed in float64."""
+    pieces = values.pieces.values() if isinstance(values, SlicedGradient) else [values]
+    return float(sum(map(_squares, pieces)))
+
+
+def _squares(values: Tensor) -> Tensor | float:
+    """Return a tensor on a GPU, so that the host waits only once for many pieces."""
     if (kernels := host_kernels(values)) is not None:
         return float(kernels.sum_of_squares(values.numpy()))
     if values.is_cpu:  # numpy's operations start faster, so that its chunks can stay in the cache
@@ -204,96 +204,4 @@ def sum_of_squares(values: Tensor) -> float:
         wide = (array[begin : begin + size].astype(np.float64) for begin in range(0, len(array), size))
         return sum((float(np.einsum("i,i", one, one)) for one in wide), 0.0)  # `dot` would wake the threads of BLAS
     norms = (torch.linalg.vector_norm(with_float64(chunk), dtype=torch.float64) for (chunk,) in chunks(values))
-    return float(sum(norm.square() for norm in norms))
-
-
-# Sends gradients to the ranks that keep their sum, in buckets, while the backward pass goes on.
-#
-# This is for ranks without room for the whole sum. One bucket travels while the next one is filled. On cards, NCCL
-# reduces it on a stream of its own, and waiting for it holds up only the computing stream, never the host.
-
-
-@dataclass
-class _Bucket:
-    values: Tensor
-    filled: int = 0
-    runs: list[tuple[int, int]] = field(default_factory=list)
-    """The rank and the first place of each range that goes to one rank."""
-    own: list[tuple[Tensor, Tensor, bool]] = field(default_factory=list)
-    """Each range that this rank keeps, its place in the sum, and whether that counts as zero."""
-    calls: list[Any] = field(default_factory=list)
-
-
-class GradientBuckets:
-    """All data parallel ranks must make the same calls, in the same order.
-
-    Args:
-        parts: how the sum is divided among them.
-        total: this rank's part of the sum.
-        ranks: the local ranks.
-        size: the values of a bucket.
-    """
-
-    def __init__(self, parts: RankParts, total: Tensor, ranks: LocalRanks, size: int) -> None:
-        self._parts = parts
-        self._total = total
-        self._ranks = ranks
-        self._size = size
-        self._filling: _Bucket | None = None
-        self._travelling: _Bucket | None = None
-
-    def add(self, name: str, values: Tensor, *, to_zero: bool) -> None:
-        """Take this rank's flat gradient of a parameter. It is in the sum after `finish`.
-
-        to_zero: the parameter's sum counts as zero, whatever it holds.
-        """
-        for rank in reversed(range(self._ranks.copies.size)):  # a backward pass goes from the last rank to the first
-            of_part, of_parameter = self._parts.common(name, rank)
-            piece = values[of_parameter]
-            done = 0
-            while done < len(piece):
-                bucket = self._filling = self._filling or _Bucket(self._total.new_empty(self._size))
-                count = min(len(piece) - done, self._size - bucket.filled)
-                packed = bucket.values[bucket.filled : bucket.filled + count].copy_(piece[done : done + count])
-                if not bucket.runs or bucket.runs[-1][0] != rank:
-                    bucket.runs.append((rank, bucket.filled))
-                if rank == self._ranks.copies.rank:
-                    bucket.own.append((packed, self._total[of_part][done : done + count], to_zero))
-                bucket.filled += count
-                done += count
-                if bucket.filled == self._size:
-                    self._send(bucket)
-
-    def _send(self, bucket: _Bucket) -> None:
-        """Begin to reduce a bucket. The one before it lends its memory to the next."""
-        stops = [first for _, first in bucket.runs[1:]] + [bucket.filled]
-        group = self._ranks.copies.processes
-        for (rank, first), stop in zip(bucket.runs, stops, strict=True):
-            bucket.calls.append(dist.reduce(bucket.values[first:stop], group=group, group_dst=rank, async_op=True))
-        earlier = self._travelling
-        self._travelling = bucket
-        self._filling = None
-        if earlier is not None:
-            _add_to_sum(earlier)
-            self._filling = _Bucket(earlier.values)
-
-    def finish(self) -> None:
-        """Complete the sum, and free the buckets."""
-        if self._filling is not None and self._filling.filled:
-            self._send(self._filling)
-        if self._travelling is not None:
-            _add_to_sum(self._travelling)
-        self._filling = None
-        self._travelling = None
-
-    def drop(self) -> None:
-        """Free the buckets without sending any more. The sum is undefined afterwards."""
-        self._filling = None
-        self.finish()
-
-
-def _add_to_sum(bucket: _Bucket) -> None:
-    for call in bucket.calls:
-        call.wait()
-    for packed, total, to_zero in bucket.own:
-        torch.add(packed, 0.0 if to_zero else total, out=total)
+    return sum(norm.square() for norm in norms)

@@ -1,26 +1,38 @@
 """The update of a stage that several local ranks share.
 
 Each rank has a contiguous part of the gradient, and needs that of its master weights. Under ZeRO 1 and 2 these are
-nearly the same elements, so hardly anything travels. Muon and custom optimizers need whole parameters: each goes to
-the one rank that owns it, and its result from there to the master weights.
+nearly the same elements, so hardly anything travels. The same holds for a gradient that is still in slices.
+Muon and custom optimizers need whole parameters: each goes to the one rank that owns it, and its result from there to
+the master weights.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from sharding.engine.accumulator import flat_part
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import NamedState
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Read, Redistribution, gather_whole
+from sharding.engine.slice_sums import SlicedGradient
 from sharding.engine.weight_update import WeightUpdate
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.local_ranks import LocalRanks
-from sharding.parallel.pieces import with_owners
+from sharding.parallel.pieces import Layout, with_owners
+
+
+class _Routes(NamedTuple):
+    """How the ranks' pieces of a gradient reach the ranks that need them."""
+
+    to_masters: Redistribution
+    to_owners: Redistribution
 
 
 class DividedUpdate:
@@ -66,48 +78,62 @@ class DividedUpdate:
         """The gradients of the parameters that have no owner."""
         self._is_replicated = ranks.copies.size > 1 and not is_partitioned
         """Whether the copies have the same master weights, so that broadcasts serve them best."""
-        self._gradients_to_masters = Redistribution(
-            gradients, {name: masters[name] for name in self._elementwise}, ranks.rank, device
-        )
-        self._gradients_to_owners = Redistribution(gradients, self._owned, ranks.rank, device)
+        self._from_parts = self._routes(gradients)
+        self._from_slices: _Routes | None = None
         self._weights_to_owners = Redistribution(masters, {} if custom is None else self._owned, ranks.rank, device)
         self._results_to_masters = Redistribution(
             self._owned, {name: masters[name] for name in self._owned}, ranks.rank, device
         )
 
-    def step(self, flat: Tensor, factor: float, lr: float) -> None:
-        """Update with `factor` times a flat gradient, of which `flat` is this rank's part."""
+    def _routes(self, gradients: Layout) -> _Routes:
+        masters = self._named.layout
+        return _Routes(
+            Redistribution(gradients, {name: masters[name] for name in self._elementwise}, self._rank, self._device),
+            Redistribution(gradients, self._owned, self._rank, self._device),
+        )
 
-        def gradient(name: str) -> Tensor:
-            here, _ = self._parts.common(name)
-            return flat[here]
-
+    def step(self, gradient: Tensor | SlicedGradient, factor: float, lr: float) -> None:
+        """Update with `factor` times a gradient, given this rank's part of the flat vector or its slices."""
+        gathers = self._is_replicated or self._named.has_unknown_moments
+        read: Read
+        if isinstance(gradient, SlicedGradient) and not gathers:
+            routes = self._from_slices = self._from_slices or self._routes(gradient.sums.layout)
+            read = gradient.pieces.__getitem__
+        else:
+            routes = self._from_parts
+            read = partial(self._piece, flat_part(gradient))
         if self._custom is not None:
-            self._step_custom(self._custom, gradient, factor, lr)
+            self._step_custom(self._custom, routes.to_owners.run(read), factor, lr)
             return
-        self._step_elementwise(gradient, factor)
-        for name, values in self._gradients_to_owners.run(gradient):
+        if gathers:
+            self._step_gathered(read, factor)
+        else:
+            for name, values in routes.to_masters.run(read):
+                self._updater.update_own(name, values, factor)
+        for name, values in routes.to_owners.run(read):
             self._matrices.take(name, moved(values, self._device).view(self._shapes[name]) * factor)
         updates = self._matrices.own_updates()
         for name, values in self._results(lambda name: updates[name].view(-1)):
             self._updater.update_own(name, values)
 
-    def _step_elementwise(self, gradient: Read, factor: float) -> None:
-        if not self._is_replicated and not self._named.has_unknown_moments:
-            for name, values in self._gradients_to_masters.run(gradient):
-                self._updater.update_own(name, values, factor)
-            return
+    def _piece(self, flat: Tensor, name: str) -> Tensor:
+        here, _ = self._parts.common(name)
+        return flat[here]
+
+    def _step_gathered(self, gradient: Read, factor: float) -> None:
         for name, values in gather_whole(self._elementwise, gradient, self._rank, self._device):
             whole = values.view(self._shapes[name])
             self._named.complete_moments(name, whole, factor)
             self._updater.update(name, whole, factor)
 
-    def _step_custom(self, custom: WholeUpdates, gradient: Read, factor: float, lr: float) -> None:
+    def _step_custom(
+        self, custom: WholeUpdates, own_gradients: Iterator[tuple[str, Tensor]], factor: float, lr: float
+    ) -> None:
         weights = {}
         gradients = {}
         for name, values in self._weights_to_owners.run(self._named.own_piece):
             weights[name] = values.to(custom.device, copy=True).view(self._shapes[name])
-        for name, values in self._gradients_to_owners.run(gradient):
+        for name, values in own_gradients:
             gradients[name] = moved(values, custom.device).view(self._shapes[name]) * factor
         nothing = torch.empty(0)  # the optimizer does not read what other ranks own
         custom.step(lambda name: weights.pop(name, nothing), lambda name: gradients.pop(name, nothing), lr)

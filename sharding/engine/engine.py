@@ -35,7 +35,7 @@ from sharding.codecs.base import Array, Arrays
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
-from sharding.engine.accumulator import Accumulator, sum_of_squares
+from sharding.engine.accumulator import Accumulator, flat_part, sum_of_squares
 from sharding.engine.averaged_weights import AveragedWeights, names_in_checkpoints, saved_name
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.calibration_step import CalibrationStep
@@ -57,6 +57,7 @@ from sharding.engine.passes import Microbatch, StageInput, StagePasses, StepWork
 from sharding.engine.process_group import connect_groups, import_deepspeed, join_group, keep_compiler_off
 from sharding.engine.rank_waits import wait_for_ranks
 from sharding.engine.single_rank import MasterWeights, needs_deepspeed
+from sharding.engine.slice_sums import SlicedGradient
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
@@ -392,7 +393,7 @@ class StageEngine:
             )
         self.shared_state = self._common.shared if self._common else None
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
-        self._kept: Tensor | None = None
+        self._kept: Tensor | SlicedGradient | None = None
         """The gradient that `keep_gradient` has left on the device for `apply`."""
         self.calibration = CalibrationStep(self._passes, ranks)
         self.pairs = StagePairs(self._passes, preference, plan, self._work, ranks)
@@ -640,15 +641,22 @@ class StageEngine:
         return exported
 
     def keep_gradient(self) -> float:
-        """Return the sum of the squares of that part, and leave it on the device for `apply`. A collective call."""
+        """Leave the gradient on the device for `apply`. A collective call.
+
+        Returns the sum of the squares of the elements that this rank has. Each element is on one rank.
+        """
         self._weights.finish()
-        self._kept = self._accumulator.export()
+        self._kept = self._accumulator.total()
         return sum_of_squares(self._kept)
 
     @property
     def kept_gradient(self) -> Tensor:
-        """The gradient of `keep_gradient`, until anything else is counted or discarded. Do not write to it."""
+        """This rank's part of the flat gradient of `keep_gradient`, which all ranks must ask for together.
+
+        It is valid until anything else is counted or discarded. Do not write to it.
+        """
         assert self._kept is not None
+        self._kept = flat_part(self._kept)
         return self._kept
 
     @property
@@ -662,30 +670,33 @@ class StageEngine:
         None stands for the gradient of `keep_gradient`, after which nothing may have been counted or discarded.
         """
         steps = self.spec.codec_steps
-        flat = self.kept_gradient if average is None else share_memory(average)
+        gradient = self._kept if average is None else share_memory(average)
+        assert gradient is not None
         if steps.calibrates(step):
-            self.calibration.apply(flat, finish=not steps.calibrates(step + 1))
+            self.calibration.apply(flat_part(gradient), finish=not steps.calibrates(step + 1))
         if steps.scores(step):
-            self.pairs.apply(flat, step)
+            self.pairs.apply(flat_part(gradient), step)
         if steps.prepares(step):
             self.discard()
             return
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._update(flat, clip_factor, step)
-            self._learn(flat)
+            self._update(gradient, clip_factor, step)
+            if self._codecs.slices:
+                self._learn(flat_part(gradient))
         self._clear()
 
-    def _update(self, flat: Tensor, factor: float, step: int) -> None:
-        """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
+    def _update(self, gradient: Tensor | SlicedGradient, factor: float, step: int) -> None:
+        """Let the optimizer take a step with `factor` times a gradient, given this rank's share of it."""
         lr = self.steering.learning_rate(step)
         set_learning_rate(self._optimizer, lr)
         self._updater.begin()
         if self._divided is not None:
-            self._divided.step(flat, factor, lr)
+            self._divided.step(gradient, factor, lr)
         elif (custom := self._custom) is None:
-            self._update_partitioned(flat, factor)
+            self._update_partitioned(flat_part(gradient), factor)
         else:
             parts = self._accumulator.parts
+            flat = flat_part(gradient)
             custom.step(self._named.gathered, lambda name: parts.whole(flat, name, self.device) * factor, lr)
             self._named.load_parameters(lambda name, _: custom.updated(name))
         if self._named.has_ema:

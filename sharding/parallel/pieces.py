@@ -53,9 +53,12 @@ class Piece:
         return self.first + row * self.width + column
 
     def common(self, other: Piece) -> Piece:
-        """Return the elements that both have. At most one of them may have columns."""
+        """Return the elements that both have. If both have columns, these must be the same ones or all different."""
+        if other.columns and self.columns:
+            start = max(self.start, other.start)
+            stop = min(self.stop, other.stop)
+            return replace(self, start=start, stop=stop) if self.first == other.first and start < stop else Piece()
         if other.columns:
-            assert not self.columns
             return other.common(self)
         start = max(self.start, self._elements_before(other.start))
         stop = min(self.stop, self._elements_before(other.stop))
