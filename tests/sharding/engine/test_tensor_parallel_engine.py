@@ -76,6 +76,16 @@ def test_replicas_have_equal_bits_after_an_update_with_the_same_average(
     assert not any(other["updated"] for other in others), "only the first rank exports the state"
 
 
+@pytest.mark.parametrize(("layout", "number"), CASES)
+def test_an_update_from_slices_has_the_bits_of_one_from_the_exported_gradient(
+    layout: Layout, number: int, folder: Path
+) -> None:
+    for found in results(folder, layout, number):
+        assert found["kept"]["hash"] == found["trained"]["before"]
+        of_slices, of_export = found["kept"]["norms"]
+        assert of_slices == pytest.approx(of_export, rel=1e-12)
+
+
 @pytest.mark.parametrize("layout", TWENTY_STEPS, ids=lambda layout: layout.name)
 def test_losses_and_norms_of_twenty_steps_equal_those_of_one_process(layout: Layout, folder: Path) -> None:
     alone = json.loads((folder / "one.json").read_text())["long"]

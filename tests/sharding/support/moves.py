@@ -52,16 +52,20 @@ def train(engine: StageEngine, step: int) -> float:
     return loss_and_norm(engine, step)[0]
 
 
-def loss_and_norm(engine: StageEngine, step: int) -> tuple[float, float]:
-    """As `train`, with the norm of the whole gradient."""
+def loss_and_norm(engine: StageEngine, step: int, *, keeps: bool = False) -> tuple[float, float]:
+    """As `train`, with the norm of the whole gradient. With `keeps`, the gradient is never exported."""
     data = np.random.default_rng(step).integers(0, 64, (2, 9)).astype(np.int32)
     local = engine.spec.local
     world_size, rank = local.data_parallel, engine.spec.rank // local.tensor_parallel
     mine = data[rank * (2 // world_size) : (rank + 1) * (2 // world_size)]
     x, labels = np.ascontiguousarray(mine[:, :-1]), np.ascontiguousarray(mine[:, 1:])
     loss = torch.tensor(engine.loss((step, 0), x, labels, 1.0 / world_size).loss / world_size, dtype=torch.float64)
-    gradient = engine.export_gradient()
-    square = torch.from_numpy(gradient).double().square().sum()
+    if keeps:
+        gradient = None
+        square = torch.tensor(engine.keep_gradient(), dtype=torch.float64)
+    else:
+        gradient = engine.export_gradient()
+        square = torch.from_numpy(gradient).double().square().sum()
     if local.world_size > 1:
         torch.distributed.all_reduce(loss)
         torch.distributed.all_reduce(square)
@@ -74,6 +78,16 @@ def twenty_steps(zero: int, place: Place) -> list[float]:
     """Return the loss and the gradient norm of each step of SGD, in one list."""
     engine = build(zero, 0, "fp32", "sgd", place)
     return [value for step in range(20) for value in loss_and_norm(engine, step)]
+
+
+def with_kept_gradient(zero: int, dtype: str, optimizer: str, place: Place) -> dict[str, Any]:
+    """Train as a stage's only replica does. Return the hash of the weights, and the first norm in both ways."""
+    engine = build(zero, 0, dtype, optimizer, place)
+    for step in range(STEPS):
+        loss_and_norm(engine, step, keeps=True)
+    hashed = engine.parameter_hash()
+    norms = [loss_and_norm(build(zero, 0, dtype, optimizer, place), 0, keeps=keeps)[1] for keeps in (True, False)]
+    return {"hash": hashed, "norms": norms}
 
 
 def after(engine: StageEngine) -> dict[str, Any]:

@@ -23,7 +23,7 @@ import torch
 from sharding.engine.process_group import import_deepspeed
 from sharding.local_config import LocalConfig
 from tests.effort import by_effort
-from tests.sharding.support.moves import ONE, Place, donate, join, receive, twenty_steps, write
+from tests.sharding.support.moves import ONE, Place, donate, join, receive, twenty_steps, with_kept_gradient, write
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,13 @@ class Layout:
     def ranks(self, folder: Path) -> list[Place]:
         """Return the place of each rank."""
         shares = list(self.tensor_shares)
-        local = LocalConfig(self.data_parallel, len(shares), shares, self.sequence_parallel, device="cpu")
+        local = LocalConfig(
+            data_parallel=self.data_parallel,
+            tensor_parallel=len(shares),
+            tensor_shares=shares,
+            sequence_parallel=self.sequence_parallel,
+            device="cpu",
+        )
         return [Place(rank, local, str(folder / f"{self.name} meeting")) for rank in range(local.world_size)]
 
 
@@ -71,7 +77,10 @@ def run_rank(layout: Layout, place: Place, folder: Path) -> None:
     for zero, dtype, optimizer in layout.cases:
         trained = write(zero, dtype, optimizer, place, folder / f"{layout.name} {dtype} {optimizer}")
         other = UPDATED[optimizer]
-        found.append({"trained": trained, "updated": receive(zero, place, folder / other, other)})
+        updated = receive(zero, place, folder / other, other)
+        found.append(
+            {"trained": trained, "updated": updated, "kept": with_kept_gradient(zero, dtype, optimizer, place)}
+        )
     if layout in TWENTY_STEPS:
         found[0]["long"] = twenty_steps(by_effort(quick=1, usual=1, long=layout.cases[-1][0]), place)
     (folder / f"{layout.name} {place.rank}.json").write_text(json.dumps(found))
