@@ -1,0 +1,1 @@
+"""Tensor, expert and context parallelism within a participant, beside outside references."""
