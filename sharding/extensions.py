@@ -48,6 +48,11 @@ class Hook[T]:
         modules = _modules(self.package, self.module)
         return [getattr(module, self.name) for module in modules if hasattr(module, self.name)]
 
+    def one_or(self, default: T) -> T:
+        """Return what the one extension offers that fills this hook, or else the core's own."""
+        (only,) = self.all() or [default]
+        return only
+
     def require(self, purpose: str) -> T:
         """Return what the one extension offers that fills this hook. Raises MissingExtensionError about `purpose`."""
         offered = self.all()

@@ -1,1 +1,3 @@
-"""Finding participants and being found: a file with addresses, the local network, and a port in the home router."""
+"""Finds participants whose addresses nobody has given: through a file that they keep, or in the local network."""
+
+HOOK_MODULES = ("actors.discovery.participant_hooks", "actors.discovery.site_hooks")

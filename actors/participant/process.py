@@ -10,16 +10,14 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import ray
 
-from actors.discovery.lan import keep_announced
-from actors.discovery.own_address import follow_address
-from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
 from actors.interface.direct_links import has_direct_links
 from actors.interface.errors import CannotStartError
@@ -28,6 +26,7 @@ from actors.interface.spec import DirectAccess, ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer, RunPhase
 from actors.limits.allowance import Allowance, keep_limits
 from actors.limits.upload_meter import share_uplink, upload_meter
+from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
@@ -37,6 +36,7 @@ from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
 from actors.participant.node_warning import NodeWarning, leave_in_time
 from actors.participant.node_watch import watch_node
+from actors.participant.own_address import follow_address
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import ProcessorWatch, read_times
@@ -44,6 +44,7 @@ from actors.participant.ray_head_store import RayHeadStore
 from actors.participant.restart_ban import ban_restart, is_restart_banned
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
+from actors.run_events.base import RunEvent
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
@@ -63,7 +64,6 @@ from actors.transport.connections.profile import PROFILES
 from actors.transport.connections.proxy import use_proxy
 from actors.transport.connections.sockets import lan_host, own_addresses
 from actors.transport.emulation.shaping import Shape
-from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, authority_id
 from actors.transport.security.vouchers import install_renewal
@@ -96,6 +96,11 @@ SUPERVISED_ROOM_TIMEOUT_S = 30.0
 _Listening = Callable[[ParticipantSpec, TcpTransport, Callable[[], StepProtocol | None]], None]
 _LISTENING: Hook[_Listening] = Hook("actors", "participant_hooks", "listening")
 """Called as soon as the transport listens. The function returns the step protocol once the run has begun here."""
+_Announcements = Callable[
+    [ParticipantSpec, tuple[str, int], GossipDriver, Callable[[RunEvent], None]], list[Coroutine[Any, Any, None]]
+]
+_ANNOUNCEMENTS: Hook[_Announcements] = Hook("actors", "participant_hooks", "announcements")
+"""Returns the tasks by which a participant is found without gossip. It gets the host and port in the local network."""
 
 
 class ParticipantProcess:
@@ -139,8 +144,7 @@ class ParticipantProcess:
         self._uploads = upload_meter(spec.limits, spec.offered_relay_mbps, self._spec.folder)
         self._uploaded_before = self._uploads.total() if self._uploads else 0
         """Earlier processes of this participant have counted these bytes."""
-        self._own_mbps, relay_mbps = spec.limits.divide_uplink(spec.offered_relay_mbps)
-        self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
+        self._own_mbps, self._relay_mbps = spec.limits.divide_uplink(spec.offered_relay_mbps)
         self._runtime: ParticipantRuntime | None = None
         self.memory_at_start: FreeMemory | None = None
         """What was free on this machine before its shards were built."""
@@ -223,7 +227,7 @@ class ParticipantProcess:
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
-        transport.relayed.forwarding.budget = self._relay_budget
+        transport.relayed.limit(self._relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         for listening in _LISTENING.all():
             listening(spec, transport, lambda: self._runtime.protocol if self._runtime is not None else None)
@@ -340,12 +344,10 @@ class ParticipantProcess:
         self._tasks.append(asyncio.create_task(keep_limits(allowance, self._sent_bytes, self.leave)))
         if self._uploads is not None and self._own_mbps and "://" in spec.checkpoint.url:
             self._tasks.append(asyncio.create_task(share_uplink(self._uploads, _opened(self._tcp).charge_uplink)))
-        if spec.lan_discovery:
-            announce = keep_announced(spec.run_id, *self._lan_address, runtime.gossip, self._log.add)
-            self._tasks.append(asyncio.create_task(announce))
-        if spec.rendezvous:
-            file = Rendezvous(spec.rendezvous, spec.run_id)
-            self._tasks.append(asyncio.create_task(keep_rendezvous(file, runtime.gossip, spec.name, self._log.add)))
+        for announcements in _ANNOUNCEMENTS.all():
+            self._tasks += map(
+                asyncio.create_task, announcements(spec, self._lan_address, runtime.gossip, self._log.add)
+            )
 
     def _renews_claim(self, runtime: ParticipantRuntime) -> bool:
         """A run that has lost its Ray head must not keep the next start of its command out of the store."""
@@ -402,7 +404,7 @@ class ParticipantProcess:
     def _sent_bytes(self) -> int:
         sent = _opened(self._endpoint).transport.sent
         uploaded = self._uploads.total() - self._uploaded_before if self._uploads else 0
-        return sum(sent.by_class.values()) + self._relay_budget.relayed_bytes + uploaded
+        return sum(sent.by_class.values()) + _opened(self._tcp).relayed.relayed_bytes + uploaded
 
     async def _watch(self, runtime: ParticipantRuntime) -> None:
         """Write the report if no driver does, and end the process after the run."""

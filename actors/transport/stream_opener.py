@@ -41,11 +41,11 @@ from actors.transport.connections.sockets import address_of, connect, open_windo
 from actors.transport.line_tests import LineTests
 from actors.transport.links.bundle import Bundle
 from actors.transport.links.link import PeerLink
+from actors.transport.relays import GuestSocket
 from actors.transport.security.tls import TlsContexts, peer_id_of
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS, MAX_STREAMS_IN_ALL, WINDOW_BYTES
 from actors.transport.streams.records import RecordSocket, new_secret
 from actors.transport.streams.stream import Stream
-from actors.transport.tunnel.client import GuestSocket
 from actors.transport.wire.errors import IdentityError, WireError
 from actors.transport.wire.frame import PREFIX, build, read_header, read_prefix
 from actors.transport.wire.schema import Lane

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from actors.transport.aside_router import AsideRouter, Envelopes
 from actors.transport.base import TransportEvents
@@ -51,22 +52,27 @@ from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.links.link import PeerLink
 from actors.transport.links.uplink_scheduler import UplinkScheduler
 from actors.transport.overlay.rings import MAX_RING_HOPS
-from actors.transport.relay.relayed import RelayedConnections
+from actors.transport.relays import Accept, Relays
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import TlsContexts
 from actors.transport.stream_opener import StreamOpener
-from actors.transport.tunnel.client import keep_tunnel
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.frame import MAX_PAYLOAD, Frame, build, new_payload
 from actors.transport.wire.schema import Lane, MessageRegistry
 from actors.transport.wire.values import Array, LinkInfo, Path, Peer, SentBytes, TensorSpec
+from sharding.extensions import Hook
 from sharding.limits import allowed_cores
 
 logger = logging.getLogger("tessera.transport")
 
 _FLUSH_S = 1.0
 """`close` waits this long for queued messages."""
+_RELAYS: Hook[type[Relays]] = Hook("actors", "transport_hooks", "RELAYS")
+_DIALER: Hook[type[Dialer]] = Hook("actors", "transport_hooks", "DIALER")
+"""Subclasses that reach peers behind routers. They take the place of the core's classes."""
+_StayAttached = Callable[[str, Identity, Accept, Relays, bool], Coroutine[Any, Any, None]]
+_STAY_ATTACHED: Hook[_StayAttached] = Hook("actors", "transport_hooks", "stay_attached")
 
 
 class TcpTransport:
@@ -128,7 +134,7 @@ class TcpTransport:
             self._table.on_tick = self._gossip.make_room
         self._acceptor: Acceptor | None = None
         self._connections = OpenConnections(self._refusals)
-        self.relayed = RelayedConnections(
+        self.relayed = _RELAYS.one_or(Relays)(
             identity, run_id, self._links, self.asides.tell, profile.handshake_s, self._refusals, self.known
         )
         self._dialer = self._make_dialer()
@@ -146,7 +152,7 @@ class TcpTransport:
         return self._shaper is None and self._gossip is not None and self._gossip.speed_tests.allowed
 
     def _make_dialer(self) -> Dialer:
-        return Dialer(
+        return _DIALER.one_or(Dialer)(
             self.tls.client,
             self._new_connection,
             self.profile.handshake_s,
@@ -223,7 +229,7 @@ class TcpTransport:
                 self.profile.handshake_s,
                 self._refusals,
                 buffer,
-                self.relayed.forwarding.take,
+                self.relayed.forward,
                 self._streams.accept,
             )
             self.relayed.adopt = self._acceptor.adopt
@@ -236,7 +242,7 @@ class TcpTransport:
         """After `listen`, also meet the other members at the `tessera relay` with this `host:port`."""
         assert self._acceptor is not None
         self.known.shared.add(relay)
-        tunnel = keep_tunnel(relay, self._identity, self._acceptor.take, self.relayed, is_host=is_host)
+        tunnel = _STAY_ATTACHED.require("mesh.relay")(relay, self._identity, self._acceptor.take, self.relayed, is_host)
         self._tunnels.append(asyncio.create_task(tunnel))
 
     @property

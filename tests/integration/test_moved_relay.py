@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from actors.transport.tunnel.held_mail import HeldMail
-from actors.transport.tunnel.relay_pass import RelayPass
+from actors.nat.tunnel.held_mail import HeldMail
+from actors.nat.tunnel.relay_pass import RelayPass
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.operate.set_settings import follow_relay
 from tests.integration.switching.cutting import Cutting

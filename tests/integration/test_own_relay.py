@@ -14,13 +14,13 @@ import psutil
 import pytest
 
 from actors.interface.listen_address import NOWHERE, ListenAddress
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.tunnel import protocol
+from actors.nat.tunnel.client import attached, keep_tunnel
+from actors.nat.tunnel.relay_pass import RelayPass, proven_member
+from actors.nat.tunnel.server import TunnelServer
 from actors.transport.connections.sockets import address_of, connect
-from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.identity import Identity, Owner
-from actors.transport.tunnel import protocol
-from actors.transport.tunnel.client import attached, keep_tunnel
-from actors.transport.tunnel.relay_pass import RelayPass, proven_member
-from actors.transport.tunnel.server import TunnelServer
 from orchestrator.cli.main import main
 from tests.docs.pages import ROOT
 from tests.integration.test_large_mesh import until

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from actors.nat.tunnel.held_mail import HeldMail
 from actors.transport.security.identity import Owner
-from actors.transport.tunnel.held_mail import HeldMail
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.people.leaving import leave_for_good

@@ -4,7 +4,9 @@ from collections.abc import Iterable
 
 EXTENSIONS = (
     "actors.club",
+    "actors.discovery",
     "actors.inference",
+    "actors.nat",
     "actors.open_run",
     "actors.steps.club",
     "actors.steps.large_mesh",

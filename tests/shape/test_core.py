@@ -71,7 +71,9 @@ def test_each_hook_is_filled():
     for call in calls:
         package, file, name = map(ast.literal_eval, call.args)
         fillers = [module for dotted, module in load().items() if re.fullmatch(rf"{package}\.\w+\.{file}", dotted)]
-        assert any(re.search(rf"(?m)^(def |class )?{name}\b", module.text) for module in fillers), ast.unparse(call)
+        assert any(re.search(rf"(?m)^((async )?def |class )?{name}\b", module.text) for module in fillers), ast.unparse(
+            call
+        )
         for module in fillers:
             assert module.name in import_module(module.name.removesuffix(f".{file}")).HOOK_MODULES
 

@@ -19,10 +19,12 @@ FORBIDDEN = {
     "actors.membership": {"torch", "time", *NETWORK},
     "actors.steps": {"torch", "time", "random", *NETWORK},
     "actors.inference.serving": {"torch", "time", "random", *NETWORK},
+    "actors.nat": {"ray", "torch"},
     "actors.transport": {"ray", "torch"},
     "orchestrator.data": {"ray", "torch"},
 }
 WITHOUT_TORCH = (
+    "actors.nat.transport_hooks",
     "actors.participant.mesh_actor",
     "actors.participant.process",
     "actors.participant.runtime",

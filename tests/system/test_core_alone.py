@@ -105,7 +105,7 @@ def test_a_ray_job_trains_saves_resumes_and_exports(core, tmp_path, monkeypatch)
     check_journey(tmp_path)
 
 
-@pytest.mark.parametrize("setting", ["serve.while_training=true", "public.page=page"])
+@pytest.mark.parametrize("setting", ["serve.while_training=true", "public.page=page", "mesh.rendezvous=addresses"])
 def test_a_setting_of_an_absent_extension_is_refused_in_one_sentence(core, setting):
     printed = core.run("python", "-m", "orchestrator", "simulate", setting, code=2)
     assert f"{setting.partition('=')[0]} needs an extension" in printed and "Traceback" not in printed

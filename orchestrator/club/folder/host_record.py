@@ -10,9 +10,9 @@ from typing import Any, Literal
 
 from pydantic import TypeAdapter
 
+from actors.nat.tunnel.protocol import DEFAULT_PORT
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder, joined_folders
 from actors.transport.security.identity import Identity, Owner
-from actors.transport.tunnel.protocol import DEFAULT_PORT
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.log.head import FILE as HEAD

@@ -9,12 +9,12 @@ from pathlib import Path
 
 from actors.interface.spec import STATES
 from actors.keeping.listing import LEAVING
+from actors.nat.tunnel.relay_pass import RelayPass
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
 from actors.participant.storage.state_dir import KEPT, NOTICE
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.migrations.charters import signed_charters
 from checkpoint.sealing.charter import Charter, followed

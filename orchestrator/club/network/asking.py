@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import TypeVar
 
+from actors.nat.tunnel.client import exchange_letters
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello
@@ -15,7 +16,6 @@ from actors.transport.connections.sockets import dial_blocking
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context, peer_id_of
-from actors.transport.tunnel.client import exchange_letters
 from actors.transport.wire.errors import WireError
 from checkpoint.sealing.charter import Charter
 from orchestrator.club.formats.notice import Correction, Notice

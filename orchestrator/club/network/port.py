@@ -10,15 +10,15 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from actors.discovery.port_mapping import mapped_port, outside_host
 from actors.interface.config import MeshConfig
 from actors.interface.listen_address import AUTO, NOWHERE
+from actors.nat.port_mapping import mapped_port, outside_host
+from actors.nat.tunnel.client import attached, described
+from actors.nat.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
+from actors.nat.tunnel.relay_pass import RelayPass
 from actors.transport.connections.address import check_reachable, is_loopback, join_address, split_optional_port
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel.client import attached, described
-from actors.transport.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
-from actors.transport.tunnel.relay_pass import RelayPass
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.config.run_config import ConfigError

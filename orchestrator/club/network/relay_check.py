@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from actors.nat.tunnel.client import check_relay, described, measure_relay
 from actors.transport.connections.proxy import ProxyError
 from actors.transport.connections.sockets import last_way
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel.client import check_relay, described, measure_relay
 from orchestrator.run.doctor.finding import Finding, Level, good
 from orchestrator.run.doctor.greeting import PROXY_REMEDY
 from orchestrator.run.doctor.line import rounded

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import TypeAdapter
 
 from actors.club.courier import Needs, Piece, PostOffice
+from actors.nat.tunnel.held_mail import MAX_LETTER_BYTES
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity, is_signed
-from actors.transport.tunnel.held_mail import MAX_LETTER_BYTES
 from actors.unpacking import unpack_untrusted
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey

@@ -9,10 +9,10 @@ import socket
 
 from rich.console import Console
 
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.tunnel.server import TunnelServer
 from actors.transport.connections.address import split_optional_port
 from actors.transport.connections.sockets import BACKLOG, address_of
-from actors.transport.relay.forwarding import RelayBudget
-from actors.transport.tunnel.server import TunnelServer
 from orchestrator.config.run_config import ConfigError
 
 

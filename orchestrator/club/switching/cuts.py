@@ -11,8 +11,8 @@ from actors.club.decision_archive import PENDING, publish
 from actors.interface.listen_address import NOWHERE
 from actors.interface.spec import STATES
 from actors.membership.view import Member
+from actors.nat.tunnel.relay_pass import RelayPass
 from actors.participant.storage.state_dir import KEPT
-from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import ascii_name
 from checkpoint.kept import WISHES

@@ -9,7 +9,7 @@ from typing import Any
 from actors.inference.serving_setup import with_codec
 from actors.interface.serve_config import MAX_OTHERS
 from actors.membership.view import Member
-from actors.transport.tunnel.relay_pass import RelayPass
+from actors.nat.tunnel.relay_pass import RelayPass
 from checkpoint.admissions import spans_of
 from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings

@@ -12,14 +12,13 @@ import secrets
 import socket
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from actors.discovery.port_mapping import mapped_port
 from actors.interface.listen_address import ListenAddress
 from actors.transport.connections.address import join_address, split_address
 from actors.transport.connections.proxy import ProxyError
@@ -31,11 +30,15 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.finding import Finding, Level, good
 from orchestrator.run.doctor.greeting import PROXY_REMEDY, Greeter, greet_all
 from orchestrator.run.participants.site_tickets import addresses_here, checked_roster
+from sharding.extensions import Hook
 
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
 HIDDEN = "this machine is behind a router or a firewall, so it connects to the others"
 TIMEOUT_S = 5.0
+_FORWARDED_PORT: Hook[Callable[[int], contextlib.AbstractContextManager[int]]] = Hook(
+    "actors", "site_hooks", "forwarded_port"
+)
 
 
 @contextlib.contextmanager
@@ -52,7 +55,7 @@ def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> 
         problem = "the router forwards a port, but a firewall or another router blocks it"
         if config.mesh.map_port:
             try:
-                port = mapping.enter_context(mapped_port(listen.port))
+                port = mapping.enter_context(_FORWARDED_PORT.require("mesh.map_port")(listen.port))
             except OSError as error:
                 problem = f"the router forwards no port ({error})"
         if address := _dial_back(listen, port, greeter, addresses):

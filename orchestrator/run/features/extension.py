@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 EXTENSION_SETTINGS = (
     "layout.reserved_stages",
     "mesh.hosted",
+    "mesh.lan_discovery",
+    "mesh.map_port",
     "mesh.relay",
     "mesh.relays",
+    "mesh.rendezvous",
     "public.page",
     "serve.only",
     "serve.while_training",
@@ -104,11 +107,14 @@ class RunExtension:
 
 
 RUN_EXTENSIONS: Hook[RunExtension] = Hook("orchestrator", "driver_hooks", "EXTENSION")
+_PARTICIPANT_SETTINGS: Hook[tuple[str, ...]] = Hook("actors", "site_hooks", "SETTINGS")
+"""Those of `EXTENSION_SETTINGS` that an extension carries out which has no folder in `orchestrator/`."""
 
 
 def check_extensions(config: RunConfig) -> None:
     """Raise MissingExtensionError for a setting that none of the extensions here carries out."""
     carried_out = {name for extension in RUN_EXTENSIONS.all() for name in extension.settings}
+    carried_out.update(*_PARTICIPANT_SETTINGS.all())
     for name in EXTENSION_SETTINGS:
         if name not in carried_out and attrgetter(name)(config):
             raise MissingExtensionError.needed_by(name)

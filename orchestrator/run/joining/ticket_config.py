@@ -9,7 +9,7 @@ import importlib.util
 import random
 import socket
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
@@ -18,8 +18,6 @@ from typing import Any
 from pydantic import TypeAdapter
 from rich.console import Console
 
-from actors.discovery.lan import search
-from actors.discovery.rendezvous import Rendezvous
 from actors.interface.config import MeshConfig
 from actors.interface.listen_address import NOWHERE
 from actors.membership.view import Member
@@ -50,6 +48,7 @@ from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, UR
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
+from sharding.extensions import Hook
 from sharding.generic.version import installed_version, requirement
 from sharding.local_config import SPLITS, Ranks, Share
 from sharding.packages import installer
@@ -61,6 +60,10 @@ QUIET_PORTS = range(61_000, 65_536)
 RANKS: dict[str, Any] = {**{f"local.{name}": Ranks for name in SPLITS}, "local.tensor_shares": list[Share]}
 REPORTS = JOINED_REPORTS
 WHAT_IS_SENT = "Other participants get what this machine computes, and its address, speed and memory size."
+_RENDEZVOUS_ADDRESSES: Hook[Callable[[str, str], list[str]]] = Hook("actors", "site_hooks", "rendezvous_addresses")
+_LAN_ADDRESSES: Hook[Callable[[str, str], Coroutine[Any, Any, list[str]]]] = Hook(
+    "actors", "site_hooks", "lan_addresses"
+)
 
 
 @contextlib.contextmanager
@@ -212,8 +215,9 @@ def known_addresses(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]
     known += [one.removeprefix("tcp:") for one in read_saved(folder / ticket.name).addresses]
     if mesh.rendezvous:
         with contextlib.suppress(StoreError):  # the others are tried, too
-            known += Rendezvous(mesh.rendezvous, ticket.run_id).read()[0]
+            known += _RENDEZVOUS_ADDRESSES.require("mesh.rendezvous")(mesh.rendezvous, ticket.run_id)
     if mesh.lan_discovery:
+        search = _LAN_ADDRESSES.require("mesh.lan_discovery")
         try:
             known += asyncio.run(search(ticket.run_id, _own_host(ticket)))
         except (OSError, ImportError) as error:

@@ -10,14 +10,14 @@ from dataclasses import replace
 
 import pytest
 
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.tunnel import held_mail
+from actors.nat.tunnel.server import TunnelServer
 from actors.participant.storage.state_dir import KEPT
 from actors.transport.connections.listener_thread import ListenerThread
 from actors.transport.gossip import gossip_links
 from actors.transport.gossip.gossip_connection import FrameKind
-from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel import held_mail
-from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.errors import WireError
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import wish_for

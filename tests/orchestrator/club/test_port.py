@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from actors.discovery import port_mapping
 from actors.interface.config import MeshConfig
+from actors.nat import port_mapping
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.network.port import SILENT_S, SilentPort, opened_port, with_port
 from orchestrator.config.run_config import ConfigError

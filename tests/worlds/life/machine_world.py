@@ -12,6 +12,7 @@ from actors.club.notice_answer import notice_answer
 from actors.club.roll_answer import PRESENT
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import SteerableOpener, TokenSourceOpener
+from actors.nat.tunnel.held_mail import HeldMail
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.timeline import timeline_of
@@ -19,7 +20,6 @@ from actors.steps.shared import effects
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel.held_mail import HeldMail
 from checkpoint.format.names import CheckpointId
 from orchestrator.club.network.asking import OwnPortError
 from orchestrator.run.doctor.greeting import Greeter

@@ -10,13 +10,13 @@ from dataclasses import replace
 
 import pytest
 
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.tunnel import speed
+from actors.nat.tunnel.server import TunnelServer
 from actors.transport.connections import proxy, sockets
 from actors.transport.connections.proxy import ProxiedSocket, ProxyError, use_proxy, ways_to
 from actors.transport.connections.sockets import connect, connect_blocking
-from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.identity import Identity, Owner
-from actors.transport.tunnel import speed
-from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
 from orchestrator.cli.main import main
 from orchestrator.club.network.relay_check import relay_finding

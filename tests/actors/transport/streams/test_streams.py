@@ -31,6 +31,7 @@ from actors.transport.streams.stream import PIECE_BYTES, PIECE_HEAD, THREAD_NAME
 from actors.transport.wire.frame import MIN_STRIPED, PREFIX, build, read_header, read_prefix, striped_head
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path as LinkPath
+from tests.actors.nat.test_relay import all_up
 from tests.actors.transport.helpers import (
     QUICK,
     REGISTRY,
@@ -48,7 +49,6 @@ from tests.actors.transport.helpers import (
     start,
     streams_are_open,
 )
-from tests.actors.transport.test_relay import all_up
 from tests.actors.transport.test_unauthorised import wire
 from tests.actors.transport.virtual import passes, virtually
 

@@ -10,12 +10,12 @@ import pytest
 from actors.transport.connections import intake
 from actors.transport.links import redial
 from actors.transport.wire.schema import Lane
+from tests.actors.nat import test_relay as relay
 from tests.actors.transport import helpers
 from tests.actors.transport import test_blocked_links as blocked
 from tests.actors.transport import test_broken_links as broken
 from tests.actors.transport import test_costly_peers as costly
 from tests.actors.transport import test_losses as losses
-from tests.actors.transport import test_relay as relay
 from tests.actors.transport import test_tcp as tcp
 from tests.actors.transport import test_unauthorised as unauthorised
 from tests.actors.transport.links import test_background as background

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.discovery import port_mapping
 from actors.interface.shard_needs import gpus_per_shard
+from actors.nat import port_mapping
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load

@@ -24,7 +24,7 @@ SEEN = Observation(("192.168.1.2", 5000), ("203.0.113.5", 5000), 0.2, 0.03, 1448
 OTHER_PORT = replace(SEEN, outside=("203.0.113.5", 6000))
 WHY_NOT = unavailable(nat=True) or (None if shutil.which("miniupnpd") else "needs the package miniupnpd-nftables")
 MAP_AND_RENEW = """
-from actors.discovery.port_mapping import map_by_nat_pmp, map_by_pcp
+from actors.nat.port_mapping import map_by_nat_pmp, map_by_pcp
 for mapper in (map_by_pcp, map_by_nat_pmp):
     print(mapper(7001, 600), mapper(7001, 600))
     mapper(7001, 0)

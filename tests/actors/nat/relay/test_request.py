@@ -8,9 +8,9 @@ from typing import Any
 import msgpack
 import pytest
 
+from actors.nat.relay.request import MAX_BODY, RelayRequest, read_request
 from actors.transport.connections.acceptor import RELAY_BYTE
-from actors.transport.relay.request import MAX_BODY, RelayRequest, read_request
-from tests.actors.transport.relay.sockets import connected
+from tests.actors.nat.relay.sockets import connected
 
 SENDER, TO, TOKEN, SIGNATURE = b"s" * 32, b"t" * 32, b"k" * 16, b"g" * 64
 VALID: list[Any] = ["run", SENDER, TO, TOKEN, "10.0.0.7:900"]

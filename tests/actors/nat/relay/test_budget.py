@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from actors.transport.relay.forwarding import DAY_S, RelayBudget
+from actors.nat.relay.forwarding import DAY_S, RelayBudget
 
 
 def test_callers_share_the_rate_equally_however_many_connections_they_have() -> None:

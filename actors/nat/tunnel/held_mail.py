@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 
-from actors.transport.tunnel.protocol import SILENCE_S, read_line, write_line
+from actors.nat.tunnel.protocol import SILENCE_S, read_line, write_line
 
 MAX_LETTER_BYTES = 256 << 10
 MAX_LETTERS = 128

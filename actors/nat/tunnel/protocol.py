@@ -20,8 +20,8 @@ from __future__ import annotations
 
 import asyncio
 
+from actors.nat.relay.request import TO_TUNNEL
 from actors.transport.connections.messages import RelayAnswer, RelayCall
-from actors.transport.relay.request import TO_TUNNEL
 
 GREETING = TO_TUNNEL[:2]
 CALL = TO_TUNNEL[2:]

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from actors.nat.relay import forwarding
+from actors.nat.relay.forwarding import Forwarding, RelayBudget, splice
+from actors.nat.relay.request import RelayRequest
 from actors.transport.connections.messages import RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
-from actors.transport.relay import forwarding
-from actors.transport.relay.forwarding import Forwarding, RelayBudget, splice
-from actors.transport.relay.request import RelayRequest
-from tests.actors.transport.relay.sockets import connected, read
+from tests.actors.nat.relay.sockets import connected, read
 from tests.actors.transport.virtual import virtually
 
 ANN, BOB, EVE = (name * 64 for name in "abe")

@@ -10,20 +10,17 @@ import contextlib
 import math
 import random
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
 
-from actors.transport.connections.known_addresses import KnownAddresses
-from actors.transport.connections.messages import Aside, DialRequest, RelayAnswer, RelayCall
-from actors.transport.connections.refusals import Refusals
+from actors.nat.relay.forwarding import ANSWER_S, STREAM_SHARE, Forwarding, RelayBudget
+from actors.nat.relay.punching import inside_address, punch, punch_one
+from actors.nat.relay.request import TO_TUNNEL, CallFor, RelayRequest
+from actors.transport.connections.messages import DialRequest, RelayAnswer, RelayCall
 from actors.transport.connections.sockets import address_of, connect
-from actors.transport.links.link import PeerLink
-from actors.transport.relay.forwarding import ANSWER_S, STREAM_SHARE, Forwarding
-from actors.transport.relay.punching import inside_address, punch, punch_one
-from actors.transport.relay.request import TO_TUNNEL, CallFor, RelayRequest
-from actors.transport.security.identity import Identity, is_signed
+from actors.transport.relays import Relays
+from actors.transport.security.identity import is_signed
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path, Peer
 
@@ -67,13 +64,6 @@ class RelayChoice:
         return self._last
 
 
-class Adopt(Protocol):
-    """Takes a connection whose other side begins to speak."""
-
-    def __call__(self, sock: socket.socket, address: str, path: Path) -> None:
-        """`address`: to which it leads."""
-
-
 @dataclass(eq=False)
 class RelayedCall:
     """A connection through a relay, which may be replaced by a direct one."""
@@ -95,60 +85,40 @@ class RelayedCall:
         return await punch_one(self.local, addresses)
 
 
-class RelayedConnections:
-    """Makes and accepts relayed connections, and relays those of others.
+class RelayedConnections(Relays):
+    """Makes and accepts relayed connections, and relays those of others."""
 
-    Args:
-        identity: of this participant.
-        run_id: of the run.
-        links: to all members, by peer id.
-        tell: sends a link message to a member; returns whether there is a way to it.
-        seconds: time limit for the connection to a relay that calls.
-        refusals: counts what is refused.
-        known: has further addresses of relays.
-    """
-
-    def __init__(
-        self,
-        identity: Identity,
-        run_id: str,
-        links: Mapping[str, PeerLink],
-        tell: Callable[[str, Aside], bool],
-        seconds: float,
-        refusals: Refusals,
-        known: KnownAddresses | None = None,
-    ) -> None:
-        self._known = known or KnownAddresses()
-        self.hidden = False
-        """Whether others cannot connect to this participant."""
-        self.tunnels: set[str] = set()
-        """The address of each `tessera relay` to which this participant is attached now."""
-        self.adopt: Adopt | None = None
-        """The function that adopts a connection; set while this participant accepts connections."""
-        self._seconds = seconds
-        self._identity = identity
-        self._run_id = run_id
-        self._links = links
-        self.forwarding = Forwarding(run_id, links.__contains__, is_signed, tell, refusals)
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.forwarding = Forwarding(self.run_id, self.links.__contains__, is_signed, self.tell, self.refusals)
         self._choices: dict[tuple[str, Lane], RelayChoice] = {}
         self._calls: dict[str, asyncio.Future[tuple[str, ...]]] = {}
         """Token -> the answer to a call, as long as it may come."""
         self._answers: dict[str, asyncio.Task[None]] = {}
-        self._tell = tell
+
+    @property
+    def relayed_bytes(self) -> int:
+        return self.forwarding.budget.relayed_bytes
+
+    def limit(self, bytes_per_s: float, bytes_per_day: float) -> None:
+        self.forwarding.budget = RelayBudget(bytes_per_s, bytes_per_day)
+
+    async def forward(self, sock: socket.socket, source: str) -> None:
+        await self.forwarding.take(sock, source)
 
     async def call(self, peer: Peer, lane: Lane, seconds: float) -> RelayedCall:
         """Connect to a peer through a relay; through another one each time. Raises OSError."""
-        links = [link for link in self._links.values() if link.peer.address and link.peer != peer]
+        links = [link for link in self.links.values() if link.peer.address and link.peer != peer]
         round_trips = {link.peer.peer_id: link.info().rtt_s or UNKNOWN_S for link in links if link.up}
         round_trips |= {link.peer.peer_id: UNKNOWN_S + random.random() for link in links if link.on_standby}
         round_trips |= dict.fromkeys(sorted(self.tunnels), 0.0)  # they stay on, and cost no member's uplink
         if not round_trips:
             raise ConnectionError(f"no participant can relay to {peer.name}")
         loop = asyncio.get_running_loop()
-        self._choices = {key: choice for key, choice in self._choices.items() if key[0] in self._links}
+        self._choices = {key: choice for key, choice in self._choices.items() if key[0] in self.links}
         choice = self._choices.setdefault((peer.peer_id, lane), RelayChoice())
         chosen = choice.next(round_trips, loop.time())
-        relay = tunnel_peer(chosen) if chosen in self.tunnels else self._links[chosen].peer
+        relay = tunnel_peer(chosen) if chosen in self.tunnels else self.links[chosen].peer
         return await self.call_through(relay, peer, seconds)
 
     async def call_through(
@@ -168,21 +138,17 @@ class RelayedConnections:
     async def connect_stream(self, relay: Peer, peer: Peer, path: Path, *, ipv6: bool) -> socket.socket:
         """Return a connection for a parallel stream, on the path that its link has found. Raises OSError."""
         if path is Path.RELAYED:
-            return (await self.call_through(relay, peer, self._seconds, purpose=CallFor.RELAYED_STREAM)).sock
-        call = await self.call_through(relay, peer, self._seconds, ipv6=ipv6, purpose=CallFor.PUNCHED_STREAM)
+            return (await self.call_through(relay, peer, self.seconds, purpose=CallFor.RELAYED_STREAM)).sock
+        call = await self.call_through(relay, peer, self.seconds, ipv6=ipv6, purpose=CallFor.PUNCHED_STREAM)
         with call.sock:
             if (sock := await call.punch()) is None:
                 raise ConnectionAbortedError(f"the routers allow no further connection to {peer.name}")
             return sock
 
-    def ask_to_dial(self, peer: Peer) -> None:
-        """Ask a peer behind a router to connect to this participant's address. Its link may be on standby."""
-        self._tell(peer.peer_id, DialRequest())
-
     def on_message(self, relay: Peer, message: RelayCall | RelayAnswer | DialRequest) -> None:
         """A member calls this participant, itself or through a relay, or has answered."""
         if isinstance(message, DialRequest):
-            self._links[relay.peer_id].use()
+            super().on_message(relay, message)
         elif isinstance(message, RelayCall):
             self.answer(relay, message)
         else:
@@ -200,7 +166,7 @@ class RelayedConnections:
 
         async def connect_back() -> None:
             with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as stack:  # the other one calls again
-                sock = await self._send(relay, "", call.token, self._seconds)
+                sock = await self._send(relay, "", call.token, self.seconds)
                 local = sock.getsockname()[:2]
                 if purpose is CallFor.PUNCHED_STREAM:
                     stack.enter_context(sock)
@@ -223,13 +189,13 @@ class RelayedConnections:
     async def _send(self, relay: Peer, to: str, token: str, seconds: float, *, ipv6: bool = True) -> socket.socket:
         """Connect to a relay and send a request."""
         async with asyncio.timeout(seconds):
-            fallbacks = self._known.fallbacks(relay.address, relay.peer_id) if relay.peer_id else []
+            fallbacks = self.known.fallbacks(relay.address, relay.peer_id) if relay.peer_id else []
             sock = await connect(relay.address, None, shared=True, fallbacks=fallbacks)
             try:
                 inside = (inside_address if ipv6 else address_of)(sock.getsockname()[:2])
-                request = RelayRequest(self._run_id, self._identity.peer_id, to, token, inside)
+                request = RelayRequest(self.run_id, self.identity.peer_id, to, token, inside)
                 prefix = b"" if relay.peer_id else TO_TUNNEL
-                await asyncio.get_running_loop().sock_sendall(sock, prefix + request.encode(self._identity.sign))
+                await asyncio.get_running_loop().sock_sendall(sock, prefix + request.encode(self.identity.sign))
             except BaseException:
                 sock.close()
                 raise

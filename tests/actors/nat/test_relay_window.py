@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from actors.transport.relay import forwarding
+from actors.nat.relay import forwarding
 
 
 @pytest.mark.parametrize(("nbytes", "openings"), [(2_000, 0), (40_000, 1), (90_000, 1)])

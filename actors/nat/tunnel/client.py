@@ -8,30 +8,20 @@ import ipaddress
 import logging
 import re
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
+from actors.nat.relay.relayed import CONNECT_S, tunnel_peer
+from actors.nat.tunnel import held_mail, protocol, speed
+from actors.nat.tunnel.protocol import read_line, write_line
+from actors.nat.tunnel.relay_pass import RelayPass
 from actors.transport.connections.address import split_address
 from actors.transport.connections.proxy import ProxyError
 from actors.transport.connections.sockets import connect_within
-from actors.transport.relay.relayed import CONNECT_S, RelayedConnections, tunnel_peer
+from actors.transport.relays import Accept, GuestSocket, Relays
 from actors.transport.security.identity import Identity
-from actors.transport.tunnel import held_mail, protocol, speed
-from actors.transport.tunnel.protocol import read_line, write_line
-from actors.transport.tunnel.relay_pass import RelayPass
 
 logger = logging.getLogger("tessera.transport")
 RETRY_S = 1.0
-Accept = Callable[[socket.socket, tuple[str, int]], None]
-"""Takes a connection that has come through the relay, with the caller's IP address and port."""
-
-
-class GuestSocket(socket.socket):
-    """Names the guest as its peer, not the relay. Guests find their direct paths to each other by these addresses."""
-
-    guest: tuple[str, int]
-
-    def getpeername(self) -> tuple[str, int]:
-        return self.guest
 
 
 @contextlib.asynccontextmanager
@@ -109,7 +99,7 @@ def described(error: Exception) -> str:
 
 
 async def keep_tunnel(
-    relay: str, identity: Identity, accept: Accept, calls: RelayedConnections | None = None, *, is_host: bool = True
+    relay: str, identity: Identity, accept: Accept, calls: Relays | None = None, *, is_host: bool = True
 ) -> None:
     """Accept the connections that arrive at a relay, and attach again whenever it is lost. Runs until cancelled.
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from actors.nat.relay import punching
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.relay.request import RelayRequest
 from actors.transport.connections.sockets import connect
 from actors.transport.links import redial
-from actors.transport.relay import punching
-from actors.transport.relay.forwarding import RelayBudget
-from actors.transport.relay.request import RelayRequest
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.wire.schema import Lane
 from tests.actors.transport.helpers import RUN, Bulk, Node, chat, close, soon, start
@@ -84,7 +84,7 @@ def test_a_participant_whose_address_leads_nowhere_is_called_through_a_relay(
 def test_a_relayed_link_becomes_direct_when_that_is_possible_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actors.transport.dialer.FIRST_RETRY_S", 0.1)
+    monkeypatch.setattr("actors.nat.relay.dialer.FIRST_RETRY_S", 0.1)
 
     async def run() -> None:
         with monkeypatch.context() as firewall:
@@ -158,7 +158,7 @@ def test_only_members_are_relayed(tmp_path: Path, kind: str) -> None:
 
 
 def test_a_call_that_nobody_answers_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actors.transport.relay.forwarding.ANSWER_S", 0.2)
+    monkeypatch.setattr("actors.nat.relay.forwarding.ANSWER_S", 0.2)
 
     async def run() -> None:
         (a, b), (relay,) = await mesh(tmp_path, 2, 1)

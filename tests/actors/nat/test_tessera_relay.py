@@ -12,18 +12,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from actors.transport import dialer
-from actors.transport.connections.sockets import address_of
+from actors.nat.relay import dialer, forwarding, relayed
+from actors.nat.relay.forwarding import RelayBudget
+from actors.nat.tunnel import speed
+from actors.nat.tunnel.client import measure_relay
+from actors.nat.tunnel.relay_pass import RelayPass
+from actors.nat.tunnel.server import TunnelServer
+from actors.transport.connections.sockets import address_of, connect
 from actors.transport.links import lane, redial
-from actors.transport.relay import forwarding, relayed
-from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.identity import Owner
 from actors.transport.streams import stream_count
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS
-from actors.transport.tunnel import speed
-from actors.transport.tunnel.client import measure_relay
-from actors.transport.tunnel.relay_pass import RelayPass
-from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
 from orchestrator.run.doctor import line
 from orchestrator.run.doctor.finding import Level
@@ -148,8 +147,6 @@ def test_a_host_that_was_dialled_at_the_relay_connects_to_the_labs_own_port(
 
 @EITHER_DIALS
 def test_a_lab_that_was_called_connects_directly_if_only_it_may(tmp_path, monkeypatch, no_punching, is_first):
-    connect = dialer.connect
-
     async def run():
         async with club_of(tmp_path, is_first=is_first) as club:
 
@@ -158,7 +155,7 @@ def test_a_lab_that_was_called_connects_directly_if_only_it_may(tmp_path, monkey
                     raise TimeoutError
                 return await connect(address, buffer)
 
-            monkeypatch.setattr(dialer, "connect", with_firewall)
+            monkeypatch.setattr("actors.transport.dialer.connect", with_firewall)
             await club.attach(club.host, club.guest)
             keep_from_dialling(club.host, monkeypatch)
             await club.link(club.host.peer.address, club.guest.peer.address)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.transport.relay.relayed import AGAIN_S, RelayChoice
+from actors.nat.relay.relayed import AGAIN_S, RelayChoice
 
 ROUND_TRIPS = {"near": 0.02, "middle": 0.05, "far": 0.2}
 

@@ -11,6 +11,12 @@ from dataclasses import dataclass
 
 from rich import filesize
 
+from actors.nat.relay.forwarding import Forwarding, RelayBudget, splice
+from actors.nat.relay.request import read_exactly
+from actors.nat.tunnel import protocol, speed
+from actors.nat.tunnel.held_mail import HeldMail
+from actors.nat.tunnel.protocol import read_line, write_line
+from actors.nat.tunnel.relay_pass import proven_member
 from actors.transport.connections.acceptor import (
     FIRST_BYTES,
     HANDSHAKES_PER_S,
@@ -23,13 +29,7 @@ from actors.transport.connections.acceptor import (
 from actors.transport.connections.messages import RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, set_options
-from actors.transport.relay.forwarding import Forwarding, RelayBudget, splice
-from actors.transport.relay.request import read_exactly
 from actors.transport.security.identity import is_signed
-from actors.transport.tunnel import protocol, speed
-from actors.transport.tunnel.held_mail import HeldMail
-from actors.transport.tunnel.protocol import read_line, write_line
-from actors.transport.tunnel.relay_pass import proven_member
 
 MAX_JOINED = 400
 """Each takes two files of this process, of which many systems allow 1,024. A guest has three connections."""

@@ -9,8 +9,8 @@ from pathlib import Path
 from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from actors.nat.tunnel.protocol import signed_text
 from actors.transport.security.identity import Identity, is_signed
-from actors.transport.tunnel.protocol import signed_text
 from checkpoint.storage.atomic_file import atomic_write
 
 FILE = "relay.pass"

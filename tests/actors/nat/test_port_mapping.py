@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from actors.discovery import port_mapping
-from actors.discovery.port_mapping import PortMapping, mapped_port
+from actors.nat import port_mapping
+from actors.nat.port_mapping import PortMapping, mapped_port
 
 
 class Router:

@@ -14,9 +14,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
+from actors.nat.tunnel.protocol import SILENCE_S, read_line, write_line
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS
 from actors.transport.streams.stream_count import FULL_WINDOW_BYTES
-from actors.transport.tunnel.protocol import SILENCE_S, read_line, write_line
 
 MAX_BYTES = 512 << 20
 """What one measurement may move, in both directions together."""

@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from actors.nat.relay.request import CallFor, RelayRequest, read_request
 from actors.transport.connections.messages import RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, open_window, set_options
-from actors.transport.relay.request import CallFor, RelayRequest, read_request
 from actors.transport.streams.limits import WINDOW_BYTES
 
 DAY_S = 86_400.0
