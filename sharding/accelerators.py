@@ -15,11 +15,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from sharding.devices import BF16_CAPABILITY, DeviceProperties, may_pin
+from sharding.devices import BF16_CAPABILITY, FP8_CAPABILITY, DeviceProperties, may_pin
 from sharding.limits import available_memory, total_memory
 
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""
+AMD_WITH_FP8 = ("gfx94", "gfx95", "gfx12")
 FLASH_HEAD_MULTIPLE = 8
 FREE_MARGIN = 0.05
 """This share of a card stays free under a limit. Under WSL, calls can fail before all memory is used."""
@@ -157,6 +158,10 @@ class Accelerator:
 
     def groups_products(self) -> bool:
         """Whether torch's `grouped_mm` runs on the device, and is faster than a product for each group."""
+        return False
+
+    def multiplies_fp8(self) -> bool:
+        """Whether the device has a kernel for products of FP8 matrices."""
         return False
 
 
@@ -337,6 +342,9 @@ class _Nvidia(Accelerator):
     def groups_products(self) -> bool:
         return torch.cuda.get_device_capability() >= BF16_CAPABILITY
 
+    def multiplies_fp8(self) -> bool:
+        return torch.cuda.get_device_capability() >= FP8_CAPABILITY
+
 
 def _attention_call(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> torch.backends.cuda.SDPAParams:
     dropout = 0.0
@@ -364,6 +372,10 @@ class _Amd(_Nvidia):
 
     def groups_products(self) -> bool:
         return False
+
+    def multiplies_fp8(self) -> bool:
+        architecture: str = torch.cuda.get_device_properties(None).gcnArchName
+        return architecture.startswith(AMD_WITH_FP8)
 
 
 class _Apple(Accelerator):

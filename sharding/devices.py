@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 BF16_CAPABILITY = (8, 0)
 """Older cards have no tensor cores for bf16, and emulate it."""
+FP8_CAPABILITY = (8, 9)
+"""Older GPUs have no tensor cores for FP8."""
 NO_DIRECT_TRANSFERS = "NCCL_P2P_DISABLE"
 """With this variable at 1, NCCL and AMD's RCCL send values between cards through the main memory."""
 WITHOUT_C_COMPILER = {"TORCH_DISABLE_NATIVE_JIT": "1"}
@@ -48,6 +50,8 @@ class Device:
     """The compute capability of a GPU."""
     native_bf16: bool | None = None
     """See `has_bf16`. If it is None, the capability is NVIDIA's and decides."""
+    has_fp8_products: bool = False
+    """Whether linear layers multiply in FP8, which a CPU emulates."""
 
     @property
     def has_bf16(self) -> bool:
@@ -61,7 +65,14 @@ def describe_devices(devices: Iterable[Device]) -> str:
     """Describe a participant's devices as `CPU, fp32` or `2 x NVIDIA L4 + NVIDIA A10, bf16`."""
     listed = list(devices)
     names = (name if count == 1 else f"{count} x {name}" for name, count in Counter(d.name for d in listed).items())
-    return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
+    if not listed:
+        return ""
+    return f"{' + '.join(names)}, {describe_type(listed[0].compute_type, listed[0].has_fp8_products)}"
+
+
+def describe_type(compute_type: str, has_fp8_products: bool) -> str:
+    """Describe what a shard computes with as `fp32` or `bf16 with FP8 products`."""
+    return f"{compute_type} with FP8 products" if has_fp8_products else compute_type
 
 
 def describe_ranks(local: LocalConfig, compute_type: str) -> str:

@@ -12,7 +12,7 @@ Share = Annotated[float, Interval(gt=0, le=1_000_000)]
 ZeroStage = Annotated[int, Interval(ge=0, le=3)]
 Threads = Annotated[int, Interval(ge=1, le=1_000)]
 DeviceKind = Literal["auto", "cpu", "cuda", "mps"]
-ComputeType = Literal["model", "auto", "fp32", "bf16"]
+ComputeType = Literal["model", "auto", "fp32", "bf16", "fp8"]
 OffloadPlace = Literal["none", "cpu", "disk"]
 Switch = bool | Literal["auto"]
 SPLITS = ("data_parallel", "expert_parallel", "context_parallel", "tensor_parallel")
@@ -101,7 +101,8 @@ class LocalConfig:
     """torch threads of one shard on the CPU. By default, `tessera host` and `join` may take more."""
     dtype: ComputeType = "model"
     """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on newer GPUs and some CPUs, else fp32.
-    On GPUs, the default is `auto`, unless model.dtype is set. Participants of both types can train together."""
+    On GPUs, the default is `auto`, unless model.dtype is set. `fp8`: bf16, with the products of the blocks' linear
+    layers in FP8, which changes what the model learns. Participants of all types can train together."""
     offload: OffloadPlace = "none"
     """Where the optimizer's state is: `none` for the device, `cpu` or `disk`. Offloading needs zero_stage=1 or more.
     With 3, it also moves idle parameters to main memory."""
@@ -174,7 +175,9 @@ class LocalConfig:
         return replace(self, offload="cpu" if self.offload == "none" else self.offload, zero_stage=2)
 
     def compute_type(self, model_type: Literal["fp32", "bf16"], *, has_bf16: bool) -> Literal["fp32", "bf16"]:
-        """Return the type that shards compute with. `has_bf16`: all of them have tensor cores for it."""
+        """Return the type of parameters and activations. `has_bf16`: all shards have tensor cores for it."""
+        if self.dtype == "fp8":
+            return "bf16"
         if self.dtype == "auto":
             return "bf16" if has_bf16 else "fp32"
         return model_type if self.dtype == "model" else self.dtype

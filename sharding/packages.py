@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import shlex
 import shutil
@@ -9,6 +10,12 @@ import sys
 
 INSTALLER = "TESSERA_INSTALLER"
 """`scripts/join` owns its environment, and sets this variable to the program that installs packages there."""
+NO_TORCHAO = "local.dtype=fp8 needs torchao: run `pip install 'torchao>=0.18'`, or set local.dtype=bf16."
+
+
+def has_torchao() -> bool:
+    """Whether this machine can compute products in FP8."""
+    return importlib.util.find_spec("torchao") is not None
 
 
 def installer() -> list[str]:

@@ -240,6 +240,9 @@ class PretendedGpu:
             if name in PRODUCTS:
                 a, b = operands[-2:]
                 counts.product_flops[a.dtype] += 2 * a.numel() * b.shape[-1]
+            elif name == "_scaled_mm":
+                a, b = operands[:2]
+                counts.product_flops[a.dtype] += 2 * a.numel() * b.shape[-1]
 
     def attend(self, query: Tensor, *, masked: bool, grouped: bool) -> None:
         """Count a call of attention. Only flash attention takes grouped queries, and the other kernel no old bf16."""
@@ -364,6 +367,12 @@ class _Operators(TorchDispatchMode):
             columns = operands[1].shape[1]
             if rows <= 16 or inner % 8 or columns % 8 or not (operands[0].stride(1) == operands[1].stride(0) == 1):
                 raise RuntimeError("_int_mm needs over 16 rows, other sizes in eights, and b in column-major order")
+        elif name == "_scaled_mm":
+            a, b = operands[:2]
+            if b.shape[0] % 16 or b.shape[1] % 16 or not (a.is_contiguous() and b.T.is_contiguous()):
+                raise RuntimeError("_scaled_mm needs the sizes of b in sixteens, and only b in column-major order")
+            if gpu.card.capability < (8, 9) or a.dtype is b.dtype is torch.float8_e5m2 or not all(places):
+                raise RuntimeError("_scaled_mm needs capability 8.9, a factor in e4m3, and its scales on the GPU")
         elif name in PRODUCTS and not operands[-1].is_floating_point():
             raise RuntimeError(f"{name} is not implemented for {operands[-1].dtype} on CUDA")
 

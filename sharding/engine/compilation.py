@@ -198,7 +198,7 @@ class Compilation:
         if not names:
             raise NotCompiledError("the eager ones are faster")
         self._use(replace(EAGER, **{name: getattr(fusions, name) for name in self.chosen}))
-        self._notice = f"it trains with compiled kernels for {', '.join(names).replace('_', ' ')}"
+        self._notice = f"it trains with compiled kernels for {', '.join(names).replace('_', ' ').replace('fp8', 'FP8')}"
 
     def _has_exact_update(self) -> bool:
         try:

@@ -96,10 +96,11 @@ def prepare_device(
     With a `model` that may gain by it, `auto` measures a processor: for training, or for the products of `decodes`.
     Raises UnusableGpuError and BusError.
     """
+    in_fp8 = local.dtype == "fp8" and decodes is None  # generation stays in bf16
     if device == "cpu":
         measures = local.dtype == "auto" and model is not None and _may_gain_by_bf16(model, trains=not decodes)
         is_faster = measures and _on_all_ranks(is_faster_in_bf16(decodes), device, local)
-        return Device("CPU", local.compute_type(model_type, has_bf16=is_faster))
+        return Device("CPU", local.compute_type(model_type, has_bf16=is_faster), has_fp8_products=in_fp8)
     check_gpu(device=device)
     if local.world_size > 1:
         check_bus(device)
@@ -107,7 +108,10 @@ def prepare_device(
         accelerator(device).limit_to_free_memory()
     gpu = accelerator(device).properties()
     has_bf16 = _on_all_ranks(gpu.has_bf16, device, local) if local.dtype == "auto" else gpu.has_bf16
-    return Device(gpu.name, local.compute_type(model_type, has_bf16=has_bf16), gpu.capability, gpu.has_bf16)
+    if in_fp8 and not accelerator(device).multiplies_fp8():
+        problem = f"{gpu.name} cannot multiply in FP8, which needs a GPU such as the H100, L4 or RTX 4090"
+        raise UnusableGpuError(problem, "Set local.dtype=auto")
+    return Device(gpu.name, local.compute_type(model_type, has_bf16=has_bf16), gpu.capability, gpu.has_bf16, in_fp8)
 
 
 def _may_gain_by_bf16(model: ModelConfig, *, trains: bool) -> bool:

@@ -233,6 +233,8 @@ class StageEngine:
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
+        if self.computes_on.has_fp8_products:
+            stage.use_fp8()
         if local.compile is True:
             add_kernels(spec.taken_kernels)
         if compiles_blocks:
@@ -270,7 +272,13 @@ class StageEngine:
         free_spare_buffers(self._optimizer, ranks.copies.rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
         threads = max(local.threads, spare_cores)
-        release = disk.release if disk else lambda: None
+        forget_casts = stage.fp8.forget_weights if stage.fp8 else lambda: None
+
+        def release() -> None:
+            forget_casts()
+            if disk:
+                disk.release()
+
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
         shapes = {name: slice_.shape for name, slice_ in self._slices.items()}
@@ -289,6 +297,7 @@ class StageEngine:
             is_dormant=is_dormant,
             custom=self._custom,
             has_ema=bool(spec.optimizer.ema) and not spec.averaging.has_local_steps,
+            on_write=forget_casts,
         )
         if compute_type != spec.model.dtype:
             self._named.load_parameters(initial_values)
@@ -346,6 +355,10 @@ class StageEngine:
         dropout = AdapterDropout(stage, rate, spec.seed, self.device) if rate else None
         rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.row_ranks)[local.place_of(spec.rank).rows]
         self._work = StepWork()
+        self._fp8_bytes = 0
+        """The room that the weights in FP8 take between two updates."""
+        if stage.fp8 is not None and self.device != "cpu" and local.zero_stage < 3:
+            self._fp8_bytes = stage.fp8.keep_weights_if_room(self._card_room().spare_bytes())
         adapts_checkpointing = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
         self._passes = StagePasses(
             stage,
@@ -430,6 +443,7 @@ class StageEngine:
         computed = replace(spec.model, dtype=self.computes_on.compute_type)
         tokens = -(-spec.train.microbatch_size // spec.local.row_ranks) * spec.train.seq_len
         shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
+        shapes = replace(shapes, has_fp8_products=self.computes_on.has_fp8_products)
         fuse_update = self._updater.fuse if self.device == "cuda" else None
         compilation = Compilation(shapes, stage.use_kernels, fuse_update, spec.taken_kernels)
         if spec.local.compile == "auto":
@@ -455,7 +469,7 @@ class StageEngine:
         spec = self.spec
         work = self._work
         run = self._as_computed()
-        reserved = self.sums.nbytes + spec.reserved_bytes
+        reserved = self.sums.nbytes + spec.reserved_bytes + self._fp8_bytes
         return CardRoom(run, spec.stage, self.device, lambda: work.room_taken, spec.in_flight, reserved)
 
     def _as_computed(self) -> EngineSpec:

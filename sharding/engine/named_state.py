@@ -130,6 +130,7 @@ class NamedState:
         is_dormant: see `wake`. It needs one rank, whose parameters are their own master weights.
         custom: has the state of a custom optimizer.
         has_ema: whether it keeps a moving average of the weights. Call `move_ema` before the first use.
+        on_write: called whenever it replaces weights that the module computes with.
     """
 
     def __init__(
@@ -144,7 +145,9 @@ class NamedState:
         is_dormant: bool = False,
         custom: WholeUpdates | None = None,
         has_ema: bool = False,
+        on_write: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_write = on_write
         self._custom = custom
         self.has_ema = has_ema
         self.is_dormant = is_dormant
@@ -453,6 +456,7 @@ class NamedState:
 
     def _put_parameter(self, parameter: Any, fragment: Fragment | None, values: Tensor) -> None:
         """Write the values that the module computes with, rounded to bf16 where the model is bf16."""
+        self._on_write()
         if hasattr(parameter, "ds_tensor"):  # ZeRO 3: this rank's partition of the parameter
             if fragment is not None:
                 copy_values(parameter.ds_tensor.data.view(-1)[: fragment.count], fragment.of_parameter(values))

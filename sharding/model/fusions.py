@@ -21,6 +21,8 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from sharding.parallel.fp8 import cast_to_fp8
+
 BACKEND = "inductor"
 MIX_ORDER = "triton.mix_order_reduction"
 """With this option of Inductor, the graph of the norm's backward pass would be only for some numbers of rows."""
@@ -152,6 +154,12 @@ class Fusions:
             found: tuple[Tensor, Tensor] = self._call(_loss_with_gradient, (logits_RV, index_R1, ones_R1), (z_loss,))
         return found
 
+    def fp8_cast(self, x_RD: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
+        """See `cast_to_fp8`. The width is a symbol, too, so one graph for each type serves all layers of any model."""
+        with torch.no_grad():
+            found: tuple[Tensor, Tensor, Tensor] = self._call(cast_to_fp8, (x_RD,), (dtype,), fixed_dims=0)
+        return found
+
     def _apply(
         self,
         forward: Callable[..., Tensor],
@@ -168,7 +176,13 @@ class Fusions:
         )
         return y
 
-    def _call(self, formula: Callable[..., Any], tensors: tuple[Tensor, ...], constants: tuple[float, ...]) -> Any:
+    def _call(
+        self,
+        formula: Callable[..., Any],
+        tensors: tuple[Tensor, ...],
+        constants: tuple[float | torch.dtype, ...],
+        fixed_dims: int = 1,
+    ) -> Any:
         """A graph is only for tensors with the same strides, class and `requires_grad`, so these are made alike."""
         plain = [tensor.contiguous().view(-1).view(tensor.shape).detach() for tensor in tensors]
         compiled = _compiled(formula, BACKEND)
@@ -176,7 +190,7 @@ class Fusions:
             with torch.compiler.set_stance("eager_on_recompile"):
                 return compiled(*plain, *constants)
         for tensor in plain:
-            for dim in range(tensor.dim() - 1):  # tokens and heads
+            for dim in range(tensor.dim() - fixed_dims):  # tokens and heads
                 torch._dynamo.maybe_mark_dynamic(tensor, dim)
         return compiled(*plain, *constants)
 

@@ -20,14 +20,16 @@ from torch.utils.checkpoint import checkpoint
 
 from sharding.accelerators import accelerator
 from sharding.model.attention_probe import AttentionProbe
-from sharding.model.balance import ExpertBalance
+from sharding.model.balance import ExpertBalance, routers
 from sharding.model.head import Head, Objective
 from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
 from sharding.model.named_sums import collecting_sums
 from sharding.model.row_keys import RowKeys
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
-from sharding.parallel.layers import VocabParallelEmbedding, without_adapters
+from sharding.parallel.fp8 import MULTIPLE, Fp8Products
+from sharding.parallel.grouped_linear import GroupedLinear
+from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding, without_adapters
 from sharding.plan.keeping import Keeping
 
 REGULAR_TOKENS = 128
@@ -103,6 +105,8 @@ class StageModule(nn.Module, ABC):
     """`model.separator_id` if attention stays inside of documents."""
     balance: ExpertBalance | None = None
     """What balances the experts of a mixture whose routers learn."""
+    fp8: Fp8Products | None = None
+    """What computes the products of the blocks after `use_fp8`."""
 
     def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return the context of a microbatch with these labels. Raises ValueError if the separator is not known yet."""
@@ -170,6 +174,22 @@ class StageModule(nn.Module, ABC):
         """Compute later passes with these kernels, where the stage has a place for them."""
         if self.head is not None:
             self.head.kernels = kernels
+        if self.fp8 is not None:
+            self.fp8.cast = kernels.fp8_cast
+
+    def use_fp8(self) -> None:
+        """Let the linear layers of the blocks multiply in FP8.
+
+        Routers do not, since rounding would change their choices, nor do layers that would be mostly padding. Routed
+        experts do not either: torchao's grouped product needs each expert's rows to be a multiple of 16.
+        """
+        layers: list[SlicedLinear] = []
+        for block in self.layers.values():
+            excluded = [block.get_submodule(path) for path in routers(block)]
+            excluded += [module for module in block.modules() if isinstance(module, GroupedLinear)]
+            in_bf16 = {layer for module in excluded for layer in module.modules()}
+            layers += [layer for layer in block.modules() if isinstance(layer, SlicedLinear) and layer not in in_bf16]
+        self.fp8 = Fp8Products([layer for layer in layers if min(layer.weight_slice.shape) >= MULTIPLE])
 
     def compile_blocks(self) -> None:
         """Let torch compile each block as a whole when it first computes. `Stage.use_kernels` needs fewer graphs."""

@@ -26,6 +26,7 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.fusions import Fusions
 from sharding.model.kernel_cache import add_kernels
+from sharding.parallel import fp8
 from sharding.parallel.group import TensorParallelGroup
 from sharding.plan import loss_chunks
 from sharding.plan.partition import StageSpec
@@ -66,7 +67,8 @@ class KernelShapes:
     """0 unless this shard computes a loss in chunks, from all logits."""
     z_loss: float
     has_blocks: bool = True
-    """Whether the blocks are the built-in ones. Of other models, only the loss has a kernel."""
+    """Whether the blocks are the built-in ones. Of other models, only the loss and casts have kernels."""
+    has_fp8_products: bool = False
 
     @classmethod
     def of(
@@ -127,6 +129,11 @@ class KernelShapes:
                 else:
                     yield "rotation", (x_BTNH, angles_TH.cos(), angles_TH.sin())
             yield "swiglu", (activation(self.columns), activation(self.columns))
+        if self.has_fp8_products:
+            # Inductor chooses its tiles by these sizes.
+            sizes = [max(2, -(-size // fp8.MULTIPLE)) * fp8.MULTIPLE for size in (self.tokens, self.hidden_size)]
+            for fp8_type in dict.fromkeys(fp8.factor_types()):
+                yield "fp8_cast", (rows(*sizes), fp8_type)
         if self.vocab_size:
             chunk = max(2, loss_chunks.chunk_tokens(self.tokens, self.vocab_size, self.hidden_size))
             index_n1 = torch.arange(chunk, device=self.device)[:, None] % self.vocab_size
@@ -147,6 +154,8 @@ def largest_distance(eager: Callable[..., Any], compiled: Callable[..., Any], sa
     """Return the largest relative distance between the results of two kernels; infinite if one is no number."""
     distances = []
     for expected, found in zip(results_of(eager, sample), results_of(compiled, sample), strict=True):
+        if expected.element_size() == 1:  # FP8 has no arithmetic
+            expected, found = expected.bfloat16(), found.bfloat16()
         size, distance = (torch.linalg.vector_norm(one, dtype=torch.float32) for one in (expected, found - expected))
         distances.append(float(distance / size.clamp(min=torch.finfo(torch.float32).tiny)))
     return max(distances) if all(map(math.isfinite, distances)) else math.inf

@@ -19,6 +19,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn.functional import scaled_dot_product_attention, silu
 
 from sharding.accelerators import accelerator
+from sharding.parallel.fp8 import Cast, cast_to_fp8
 
 # torch's attention on a CPU skips hidden keys only in blocks of 512, so it computes shorter sequences as a square.
 QUERY_BLOCK = 64
@@ -145,6 +146,7 @@ class Kernels:
     normed_rotation: Callable[..., Tensor] = normed_rotated_heads
     swiglu: Callable[[Tensor, Tensor], Tensor] = swiglu
     loss: Callable[[Tensor, Tensor, Tensor, float], tuple[Tensor, Tensor]] = logit_gradient
+    fp8_cast: Cast = cast_to_fp8
 
 
 EAGER = Kernels()

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from sharding.parallel.fp8 import Fp8Products
 from sharding.parallel.frozen import FrozenMatrix
 from sharding.parallel.grouped_linear import GroupedLinear, SortedRows, add_weight_gradients, weight_gradients
 
@@ -119,6 +120,10 @@ class RecordingLinear(nn.Linear):
     record: Record | None = None
     take: Callable[[Tensor], None] | None = None
     """A function, set with `record`, that takes the weight's gradient if the layer has computed it by itself."""
+    defer: Callable[[Callable[[], Tensor]], None] | None = None
+    """A function, set with `record`, that takes a function which computes the weight's gradient."""
+    fp8: Fp8Products | None = None
+    """With `local.dtype=fp8`, this computes the products of `forward` and of its backward pass."""
     may_record = True
     """Whether the layer may record. False in a custom block, which may use the weight in other ways, or not at all."""
     is_recomputed = False
@@ -138,6 +143,8 @@ class RecordingLinear(nn.Linear):
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x times the transposed weight, plus the bias, whose gradient torch computes."""
+        if self.fp8 is not None and x.numel() and self.out_features:
+            return self.fp8.linear(self, x) if self.bias is None else self.fp8.linear(self, x) + self.bias
         if self.frozen is not None:
             return self.frozen(x) if self.bias is None else self.frozen(x) + self.bias
         if self.record is None or not torch.is_grad_enabled():
@@ -185,6 +192,7 @@ class WeightGradients:
         for name, layer in self._layers.items():
             layer.record = partial(self._record, name)
             layer.take = partial(self._take, name)
+            layer.defer = partial(self._defer, name)
             layer.is_recomputed = getattr(module, "activation_checkpointing", False)
         for name, group in parts:
             if isinstance(group, GroupedLinear):
@@ -204,6 +212,9 @@ class WeightGradients:
 
     def _record(self, name: str, x: Tensor, gradient: Tensor) -> None:
         self._schedule(partial(self._compute, name, x, gradient), at_once=self._at_once or name == HEAD)
+
+    def _defer(self, name: str, compute: Callable[[], Tensor]) -> None:
+        self._schedule(lambda: self._add(name, compute()), at_once=self._at_once)
 
     def _record_group(self, names: Sequence[str], x: Tensor, gradient: Tensor, rows: SortedRows) -> None:
         self._schedule(partial(self._compute_group, names, x, gradient, rows), at_once=self._at_once)

@@ -91,7 +91,7 @@ class Room:
 
 
 def _guest_settings(host: LocalConfig) -> LocalConfig:
-    in_bf16 = host.dtype in ("auto", "bf16")
+    in_bf16 = host.dtype in ("auto", "bf16", "fp8")
     return LocalConfig(dtype="auto" if in_bf16 else "model", activation_checkpointing=host.activation_checkpointing)
 
 

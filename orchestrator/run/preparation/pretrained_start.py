@@ -10,10 +10,12 @@ from rich.console import Console
 from orchestrator.artifacts.saved.pretrained_folders import remember_folder
 from orchestrator.artifacts.saved.whole_download import download_model
 from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run
+from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from sharding.config import ModelConfig
+from sharding.packages import NO_TORCHAO, has_torchao
 from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER
 from sharding.plan.presets import (
     adapted_matrices,
@@ -57,9 +59,12 @@ def pinned(config: RunConfig) -> RunConfig:
 
 
 def check_libraries(config: RunConfig) -> None:
-    """Raise ConfigError if this machine could not compute with the run's frozen weights."""
+    """Raise ConfigError if this machine could not compute with the run's frozen weights, or in its type."""
     if config.model.frozen == "nf4" and not has_bitsandbytes():
         raise ConfigError(NO_BITSANDBYTES)
+    in_fp8 = any(local.dtype == "fp8" for local in variants(config.local).values())
+    if in_fp8 and not config.serve.only and not has_torchao():
+        raise ConfigError(NO_TORCHAO)
 
 
 def fetch_weights(config: RunConfig, console: Console | None = None) -> None:

@@ -21,7 +21,7 @@ from orchestrator.run.participants.specs import initial_specs
 from orchestrator.telemetry.format.layout import counted, describe_boundaries
 from orchestrator.telemetry.format.text import layers
 from sharding.codecs.narrow_boundaries import model_boundaries
-from sharding.devices import describe_ranks
+from sharding.devices import describe_ranks, describe_type
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 from sharding.pretrained.config_file import exported_family
@@ -62,7 +62,7 @@ def _ranks(local: LocalConfig, config: RunConfig) -> str:
     """
     has_bf16 = WIRE_TYPE in config.checkpoint.unset and config.codec.dtype == "bf16"  # the driver has seen the GPUs
     compute_type = local.compute_type(config.model.dtype, has_bf16=has_bf16)
-    text = f"{describe_ranks(local, compute_type)}, {compute_type}"
+    text = f"{describe_ranks(local, compute_type)}, {describe_type(compute_type, local.dtype == 'fp8')}"
     if local.dtype == "auto" and not has_bf16:
         return f"{text} (bf16 and ZeRO {local.zero_stage_with('bf16')} on devices that are faster with bf16)"
     return text

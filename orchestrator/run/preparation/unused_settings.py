@@ -220,7 +220,7 @@ def _local(config: RunConfig) -> Notes:
             reason = "data_parallel=1 leaves nothing to split"
             yield SettingNotApplied.of(f"{prefix}.zero_stage", local.zero_stage, reason)
         dtype = config.model.dtype if local.dtype == "model" else local.dtype
-        if written.zero_stage == 0 and dtype == "bf16":
+        if written.zero_stage == 0 and dtype in ("bf16", "fp8"):
             yield SettingNotApplied.of(f"{prefix}.zero_stage", 0, "bf16 needs its fp32 master weights", 2)
 
 
