@@ -47,8 +47,9 @@ def check_local(config: RunConfig) -> None:
                 f"{key}.tensor_shares has {len(local.tensor_shares)} numbers, but no participant has this many tensor "
                 f"parallel ranks. Set {key}.tensor_parallel={len(local.tensor_shares)}."
             )
-        if model.block and local.sequence_parallel and local.tensor_parallel > 1:
-            raise ConfigError(f"The block {model.block!r} needs whole sequences: leave {key}.sequence_parallel out.")
+        if (model.block or model.generic) and local.sequence_parallel and local.tensor_parallel > 1:
+            layers = f"model {model.generic.class_name}" if model.generic else f"block {model.block!r}"
+            raise ConfigError(f"The {layers} needs whole sequences: leave {key}.sequence_parallel out.")
         if local.offload != "none" and local.zero_stage == 0:
             raise ConfigError(f"{key}.offload={local.offload} needs {key}.zero_stage=1 or more.")
         try:

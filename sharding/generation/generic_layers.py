@@ -184,5 +184,6 @@ def _passes(spans: Sequence[Span]) -> Iterator[list[Span]]:
 
 
 def _logits(weights: ModuleWeights, x_RD: Tensor) -> Tensor:
-    assert weights.module.head is not None
-    return weights.module.head.forward(x_RD).float()
+    head = weights.module.head
+    assert head is not None
+    return head.all_logits(head.forward(x_RD).float())

@@ -23,7 +23,8 @@ from sharding.generic.version import installed_version, requirement
 from sharding.inspection.comparison import Comparison
 from sharding.inspection.description import Inspected
 from sharding.inspection.lengths import dense_tokens, position_limit
-from sharding.inspection.tiny_copy import first_line, tiny_copy
+from sharding.inspection.sublayers import find_sublayers
+from sharding.inspection.tiny_copy import TinyCopy, first_line, tiny_copy
 
 TOKENS = 256
 """The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to this many tokens."""
@@ -57,13 +58,14 @@ def checked_again(architecture: Architecture, version: str) -> Architecture:
     """Return a description that another version of transformers has made, for this one. Raises ValueError."""
     try:
         with quietly():
-            returns, behaviour = _compared(architecture.config)
+            copy, behaviour = _compared(architecture.config)
+            architecture = replace(architecture, returns=copy.returns, **behaviour)
+            return replace(architecture, sublayers=find_sublayers(architecture, copy.config))
     except Exception as error:
         raise ValueError(
             f"transformers {installed_version()} cannot compute this model in stages ({first_line(error)}): run "
             f"`pip install '{requirement(version)}'`."
         ) from error
-    return replace(architecture, returns=returns, **behaviour)
 
 
 @lru_cache(maxsize=8)
@@ -71,13 +73,14 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
     config = json.loads(text)
     try:
         with quietly():
-            returns, behaviour = _compared(config, is_new=is_new)
-            inspected = Inspected(config, names, returns)
+            copy, behaviour = _compared(config, is_new=is_new)
+            inspected = Inspected(config, names, copy.returns)
             architecture = replace(inspected.architecture, **behaviour)
             sizes = inspected.sizes()
             sizes["max_positions"] = architecture.position_limit or sizes["max_positions"]
             costs, takes_bf16 = layer_costs(architecture, sizes["max_positions"])
-            architecture = replace(architecture, takes_bf16=takes_bf16)
+            sublayers = find_sublayers(architecture, copy.config)
+            architecture = replace(architecture, takes_bf16=takes_bf16, sublayers=sublayers)
     except UnfitModelError:
         raise
     except Exception as error:  # hundreds of architectures have no error in common
@@ -89,7 +92,7 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
     }
 
 
-def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[int, dict[str, Any]]:
+def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[TinyCopy, dict[str, Any]]:
     try:
         copy = tiny_copy(config, 0)
     except ImportError:
@@ -112,7 +115,7 @@ def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[int, 
         behaviour = Comparison(tiny_copy(config, 1)).behaviour()
     if behaviour["unreached"] and (tokens := dense_tokens(config)) is not None:  # the copy's texts are too short for it
         behaviour["dense_tokens"] = tokens
-    return copy.returns, behaviour | {"position_limit": position_limit(config, copy)}
+    return copy, behaviour | {"position_limit": position_limit(config, copy)}
 
 
 # Measures the FLOPs, activations and cache of each kind of layer at its real size, on tensors without memory.

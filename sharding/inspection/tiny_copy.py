@@ -63,6 +63,15 @@ def tiny_copy(config: Mapping[str, Any], seed: int) -> TinyCopy:
     raise BrokenConfigError(f"no small copy of it could be made to check it ({first_line(problems[0])})")
 
 
+def with_twice_the_heads(value: Any, name: str = "") -> Any:
+    """Return the config of a tiny copy that is twice as wide, so that it has several key/value heads."""
+    if isinstance(value, Mapping):
+        return {key: with_twice_the_heads(inner, key) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [with_twice_the_heads(inner, name) for inner in value]
+    return 2 * value if type(value) is int and re.fullmatch(f"{WIDTHS}|{HEADS}", name) else value
+
+
 def first_line(error: Exception) -> str:
     """Return the beginning of an error of the library, as a part of a sentence."""
     return f"{type(error).__name__}: {' '.join(str(error).split())[:160].rstrip('.')}"
@@ -128,7 +137,7 @@ def _built(config: dict[str, Any], seed: int) -> TinyCopy:
     for module in model.modules():
         for held in (module._parameters, module._buffers):
             for name, one in [pair for pair in held.items() if pair[1] is not None and pair[1].is_meta]:
-                value = _random(one, name, generator) if module in needed else zeros_without_memory(one, "cpu")
+                value = random_values(one, name, generator) if module in needed else zeros_without_memory(one, "cpu")
                 held[name] = torch.nn.Parameter(value, one.requires_grad) if held is module._parameters else value
     outputs: list[Any] = []
     with model.get_submodule(path)[0].register_forward_hook(lambda _, __, y: outputs.append(y)), torch.no_grad():
@@ -136,7 +145,7 @@ def _built(config: dict[str, Any], seed: int) -> TinyCopy:
     return TinyCopy(config, model, len(outputs[0]) if isinstance(outputs[0], tuple | list) else 0)
 
 
-def _random(like: torch.Tensor, name: str, generator: torch.Generator) -> torch.Tensor:
+def random_values(like: torch.Tensor, name: str, generator: torch.Generator) -> torch.Tensor:
     """Return values with which every tensor matters, and rounding errors do not grow from layer to layer."""
     if not like.is_floating_point():
         return torch.randint(2, like.shape, generator=generator).to(like.dtype)

@@ -24,6 +24,7 @@ from sharding.generic.cache import InputCache, StageCache
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
+from sharding.generic.tensor_parallel import connect_ranks, slice_sublayer
 from sharding.generic.version import requirement
 from sharding.model.balance import ExpertBalance
 from sharding.model.custom_loss import Chunk, MicrobatchLoss
@@ -34,10 +35,14 @@ from sharding.model.keyed_draws import keyed_draws
 from sharding.model.kv_cache import KVCache
 from sharding.model.loss import mean_cross_entropy, z_term
 from sharding.model.row_keys import RowKeys, is_below, random_bits
+from sharding.parallel.cross_entropy import parallel_cross_entropy, parallel_token_losses
 from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding
+from sharding.parallel.sequence import enter_layer
+from sharding.parallel.slices import ParameterSlice
 from sharding.plan import loss_chunks
 from sharding.plan.partition import StageSpec
+from sharding.plan.tensor_split import split_sublayers
 from sharding.pretrained.names import is_adapter
 
 
@@ -59,12 +64,15 @@ class GenericStage(StageModule):
         context_ranks: RankGroup = ALONE,
     ) -> None:
         super().__init__()
+        if group.splits_tokens:
+            raise ValueError("The layers of transformers need whole sequences: leave local.sequence_parallel out.")
         self._group = group
         self._expert_ranks = expert_ranks
         self._context_ranks = context_ranks
         assert model.generic is not None
         self._architecture = architecture = model.generic
         self._own = spec.layers
+        self._tokens = group.share(model.vocab_size)
         self.separator = model.separator_id if model.mask_documents else None
         self._dtype = getattr(torch, DTYPES[model.dtype].torch_name)
         on_gpu = device not in ("cpu", "meta")
@@ -75,10 +83,10 @@ class GenericStage(StageModule):
         with torch.device("meta"):
             rows = model.vocab_size
             width = architecture.first[0].shape[1]
-            self.embedding = VocabParallelEmbedding(rows, width, ALONE, model.pad_token_id) if spec.embedding else None
+            self.embedding = VocabParallelEmbedding(rows, width, group, model.pad_token_id) if spec.embedding else None
             self.layers = nn.ModuleDict({str(layer): self._converted(model, layer) for layer in spec.layers})
             self.norm = nn.Module() if spec.head else None
-            self.head = _head(model, architecture) if spec.head else None
+            self.head = _head(model, architecture, group) if spec.head else None
         if on_gpu and accelerator(device).fuses_norm:
             fuse_norms(self.layers)
         if self.embedding is not None:
@@ -102,11 +110,16 @@ class GenericStage(StageModule):
                 f"`pip install '{requirement(model.transformers_version)}'`."
             )
         convert_layer(layer, tensors, self._shell.in_fp32)
+        sublayers = split_sublayers(model, number, self._group.size)
+        for sublayer in sublayers:
+            slice_sublayer(layer, self._architecture.kind(number), sublayer, self._group)
         for one in tensors:
             if model.lora_rank and one.is_target(model.lora_targets):
                 linear = layer.get_submodule(one.module)
                 assert isinstance(linear, SlicedLinear)
                 linear.add_adapter(model.lora_rank, model.lora_alpha)
+        if self._group.size > 1:
+            connect_ranks(layer, sublayers, self._group)
         return layer
 
     def _hold(self, holder: nn.Module, tensors: Sequence[TensorSpec]) -> None:
@@ -194,9 +207,11 @@ class GenericStage(StageModule):
             )
         if cache is not None:
             cache.advance(x.shape[1])
-        if layers.stop == len(self._architecture.layers) and self._architecture.logit_scale != 1:
+        if layers.stop < len(self._architecture.layers):
+            return y.flatten(2).to(self._dtype)
+        if self._architecture.logit_scale != 1:
             y = y * self._architecture.logit_scale  # the head's input is far smaller than the logits
-        return y.flatten(2).to(self._dtype)
+        return enter_layer(y.flatten(2).to(self._dtype), self._group)
 
     def _with_dropout(self, block: Callable[..., Any], layer: int, keys: RowKeys, x: Tensor, *others: Any) -> Tensor:
         """Call a layer as in a training. Activation checkpointing repeats all of this."""
@@ -209,8 +224,10 @@ class GenericStage(StageModule):
         return x.where(is_below(bits, self._layer_drop), output)
 
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
-        """Return the mean cross-entropy of the last stage's output in nats."""
-        return mean_cross_entropy(logits_BTV, labels_BT)
+        """Return the mean cross-entropy of the last stage's output in nats; with tensor parallelism, of all ranks."""
+        if self._group.size == 1:
+            return mean_cross_entropy(logits_BTV, labels_BT)
+        return parallel_cross_entropy(logits_BTV, labels_BT, self._tokens, self._group)
 
 
 def positions_after(cached: int, x: Tensor) -> Tensor:
@@ -238,12 +255,12 @@ def _take_layer_drop(model: nn.Module) -> float:
     return max(rates)
 
 
-def _head(model: ModelConfig, architecture: Architecture) -> Head:
+def _head(model: ModelConfig, architecture: Architecture, group: TensorParallelGroup) -> Head:
     model = replace(model, hidden_size=architecture.tables[1].shape[1])
     has_bias = architecture.last[-1].alias == "head.bias"
     if has_bias or architecture.logit_cap:
-        return CappedHead(model, architecture.logit_cap, bias=has_bias)
-    return Head(model, ALONE)
+        return CappedHead(model, group, architecture.logit_cap, bias=has_bias)
+    return Head(model, group)
 
 
 def _read_from_holder(tensor: TensorSpec, name: str, dtype: torch.dtype, module: nn.Module) -> Tensor:
@@ -261,11 +278,12 @@ class CappedHead(Head):
     Like `Head`, it never has all logits: the backward pass computes those of each chunk again. A `cap` of 0 is none.
     """
 
-    def __init__(self, model: ModelConfig, cap: float, *, bias: bool) -> None:
-        super().__init__(model, ALONE)
+    def __init__(self, model: ModelConfig, group: TensorParallelGroup, cap: float, *, bias: bool) -> None:
+        super().__init__(model, group)
         self._cap = cap
         if bias:
-            self.bias = nn.Parameter(torch.empty(model.vocab_size))
+            self.bias = nn.Parameter(torch.empty(len(self._ids)))
+            self.bias_slice = ParameterSlice((model.vocab_size,), (self._ids.start,), (len(self._ids),))
 
     def forward(
         self,
@@ -293,10 +311,12 @@ class CappedHead(Head):
 
         def of_chunk(x_nD: Tensor, labels_n: Tensor) -> Tensor:
             logits = self.forward(x_nD).float()
+            if self._group.size > 1:
+                return parallel_token_losses(logits, labels_n, self._ids, self._group, self.z_loss)
             losses_n = nn.functional.cross_entropy(logits, labels_n.clamp_min(-1), ignore_index=-1, reduction="none")
             return losses_n + z_term(logits, labels_n, self.z_loss) if self.z_loss else losses_n
 
-        size = loss_chunks.chunk_tokens(len(labels_N), self.out_features, self.in_features)
+        size = loss_chunks.chunk_tokens(len(labels_N), self._vocab_size, self.in_features)
         chunks = zip(torch.split(x_ND, size), torch.split(labels_N, size), strict=True)
         return torch.cat([_recomputed(of_chunk, *chunk) for chunk in chunks])
 
@@ -305,9 +325,9 @@ class CappedHead(Head):
             return loss.of_logprobs(loss.whole, -self._losses(x_cD, loss.labels_c))
 
         def of_chunk(x_nD: Tensor, chunk: Chunk) -> Tensor:
-            return loss.of_logits(chunk, self.forward(x_nD))
+            return loss.of_logits(chunk, self.all_logits(self.forward(x_nD)))
 
-        size = loss_chunks.chunk_tokens(len(x_cD), self.out_features, self.in_features)
+        size = loss_chunks.chunk_tokens(len(x_cD), self._vocab_size, self.in_features)
         return torch.stack([_recomputed(of_chunk, x_cD[chunk.tokens], chunk) for chunk in loss.chunks(size)]).sum()
 
 

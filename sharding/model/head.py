@@ -76,6 +76,12 @@ class Head(ColumnParallelLinear):
             return self._custom_mean(x, labels_BT, objective)
         return self._mean_loss(x, labels_BT) if objective is None else self._of_scores(x, labels_BT, objective)
 
+    def all_logits(self, logits: Tensor) -> Tensor:
+        """Return the logits of all token ids, from those of this rank's. A collective call."""
+        if self._group.size == 1:
+            return logits
+        return sum_over_ranks(pad(logits, (self._ids.start, self._vocab_size - self._ids.stop)), self._group)
+
     def _with_rows(self, logits: Tensor, x: Tensor) -> Tensor:
         return logits if self.trained_rows is None else self.trained_rows.add_logits(logits, x, self.token_rows)
 
@@ -196,10 +202,7 @@ class Head(ColumnParallelLinear):
         self, loss: Callable[[Tensor], Tensor], x_nD: Tensor, needs_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
         """Return the sum of a custom loss, and the gradient of this rank's logits. The loss sees those of all ranks."""
-        logits = self._logits(x_nD).float()
-        if self._group.size > 1:
-            padded = pad(logits, (self._ids.start, self._vocab_size - self._ids.stop))
-            logits = sum_over_ranks(padded, self._group)
+        logits = self.all_logits(self._logits(x_nD).float())
         if not needs_gradient:
             return loss(logits), None
         total, gradient = _value_and_gradient(loss, logits)

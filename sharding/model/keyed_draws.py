@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ _NORMAL = (aten.randn, aten.randn_like, aten.normal_, aten.normal)
 _BERNOULLI = (aten.bernoulli, aten.bernoulli_)
 _SCATTERS = (aten.index_add, aten.index_add_, aten.index_put, aten.index_put_, aten.index_copy, aten.index_copy_)
 """They put the results for picked tokens back."""
+_own_heads: ContextVar[range | None] = ContextVar("own_heads", default=None)
 
 
 class UnkeyedDrawError(ValueError):
@@ -40,6 +42,25 @@ def keyed_draws(keys: RowKeys, tokens: int) -> Iterator[None]:
     draws = _Draws(keys, tokens)
     with _UnfusedAttention(draws), draws:
         yield
+
+
+@contextmanager
+def own_heads(heads: range) -> Iterator[None]:
+    """Give attention the masks of these of the model's heads while the block lasts. An inner range counts from the
+    first head of the outer one.
+    """
+    outer = _own_heads.get()
+    token = _own_heads.set(heads if outer is None else outer[heads.start : heads.stop])
+    try:
+        yield
+    finally:
+        _own_heads.reset(token)
+
+
+def _keys_of_heads(keys: RowKeys, count: int, device: torch.device) -> Tensor:
+    """Return the keys [B, N] of this rank's heads."""
+    first = (_own_heads.get() or range(count)).start
+    return joined(keys.tensor(device)[:, None], torch.arange(first, first + count, device=device))
 
 
 def draws_numbers(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
@@ -107,6 +128,8 @@ class _Draws(TorchDispatchMode):
         keys = self.next_keys()
         if len(shape) == 3 and tuple(shape[:2]) == (tokens, rows) and tokens != rows:  # without `batch_first`
             return random_bits(keys.tensor(device), (tokens, shape[2])).transpose(0, 1)
+        if len(shape) == 4 and shape[0] == rows and _own_heads.get():  # the probabilities of unfused attention
+            return random_bits(_keys_of_heads(keys, shape[1], device), shape[2:])
         if shape and shape[0] % rows == 0:  # the rows may be joined with the heads, as in [B x N, T, T]
             return random_bits(keys.tensor(device), (shape[0] // rows, *shape[1:])).view(*shape)
         return random_bits(keys.of_step(device), shape)
@@ -194,8 +217,7 @@ class _UnfusedAttention(TorchFunctionMode):
 
     def _attended(self, given: dict[str, Any]) -> Tensor:
         q_BNTH = given["query"]
-        heads_N = torch.arange(q_BNTH.shape[1], device=q_BNTH.device)
-        keys_BN = joined(self._draws.next_keys().tensor(q_BNTH.device)[:, None], heads_N)
+        keys_BN = _keys_of_heads(self._draws.next_keys(), q_BNTH.shape[1], q_BNTH.device)
         scale = q_BNTH.shape[-1] ** -0.5 if given.get("scale") is None else given["scale"]
         mask = given.get("attn_mask")
         return attention_with_dropout(q_BNTH, given["key"], given["value"], mask, keys_BN, given["dropout_p"], scale)

@@ -23,6 +23,13 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
         tokens: the token ids of this rank's logits.
         group: the ranks.
     """
+    return parallel_token_losses(logits_BTV, labels_BT, tokens, group).mean()
+
+
+def parallel_token_losses(
+    logits_BTV: Tensor, labels_BT: Tensor, tokens: range, group: TensorParallelGroup, z_loss: float = 0.0
+) -> Tensor:
+    """Return the terms of `parallel_cross_entropy`, in the labels' shape. `z_loss` adds only to their gradient."""
     logits_BTV = logits_BTV.float()
     largest_BT = logits_BTV.detach().amax(dim=-1)
     dist.all_reduce(largest_BT, dist.ReduceOp.MAX, group=group.processes)
@@ -33,7 +40,11 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
     exp_sum_BT, label_logits_BT = sum_over_ranks(
         torch.stack((logits_BTV.exp().sum(dim=-1), label_logits_BT)), group
     ).unbind()
-    return (exp_sum_BT.log() - label_logits_BT).where(labels_BT >= 0, 0.0).mean()
+    losses_BT = exp_sum_BT.log() - label_logits_BT
+    if z_loss:
+        term_BT = z_loss * (exp_sum_BT.log() + largest_BT).square()
+        losses_BT = losses_BT + (term_BT - term_BT.detach())
+    return losses_BT.where(labels_BT >= 0, 0.0)
 
 
 def parallel_softmax(

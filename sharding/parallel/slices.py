@@ -70,6 +70,7 @@ def parameter_slices(module: nn.Module, *, splits_tokens: bool = False) -> dict[
     """Return the slice of each parameter, by name, in the order of the parameters.
 
     splits_tokens: whether the ranks have different tokens between the layers.
+    A module that is no `SlicedWeight` may have `held_slices`, with the slices of some of its own parameters by name.
     """
     parts = {name: part for name, part in module.named_modules() if isinstance(part, SlicedWeight)}
     sliced = {f"{name}.bias": part.bias_slice for name, part in parts.items()}
@@ -77,6 +78,8 @@ def parameter_slices(module: nn.Module, *, splits_tokens: bool = False) -> dict[
     for name, part in parts.items():
         if part.trained_rows is not None:
             sliced[f"{name}.token_rows"] = whole_tensor(part.token_rows.shape, partial_gradient=True)
+    for path, part in module.named_modules():
+        sliced |= {f"{path}.{name}": held for name, held in vars(part).get("held_slices", {}).items()}
     return {
         name: sliced.get(name) or whole_tensor(value.shape, partial_gradient=splits_tokens)
         for name, value in module.named_parameters()

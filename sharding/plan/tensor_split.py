@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from dataclasses import replace
+from itertools import accumulate, pairwise, product
 
+from sharding.architecture import Division, LayerKind, Role, Sublayer
 from sharding.config import ModelConfig
 
 
@@ -26,13 +28,75 @@ def proportional_ranges(count: int, weights: Sequence[float]) -> tuple[range, ..
 
 def kv_heads_of(heads: range, model: ModelConfig) -> range:
     """Return the key/value heads that these query heads read. Ranks may need the same one."""
-    group_size = model.num_heads // model.num_kv_heads
+    return _kv_heads(heads, model.num_heads // model.num_kv_heads)
+
+
+def _kv_heads(heads: range, group_size: int) -> range:
     return range(heads[0] // group_size, heads[-1] // group_size + 1)
 
 
+def split_sublayers(model: ModelConfig, layer: int, ranks: int) -> list[Sublayer]:
+    """Return what this many ranks split in a layer of transformers, apart from its fused experts.
+
+    Attention with fewer heads than ranks is split matrix by matrix.
+    """
+    architecture = model.generic
+    assert architecture is not None
+    if ranks == 1 or not architecture.sublayers:
+        return []
+    found = []
+    for sublayer in architecture.sublayers[architecture.layers[layer]]:
+        has_few_units = any(division.units < ranks for division in sublayer.divisions)
+        needs_all = has_few_units or (model.has_dropout and not sublayer.takes_dropout)
+        found.append(replace(sublayer, by_matrix=True) if needs_all else sublayer)
+    return found
+
+
+def held_ranges(
+    kind: LayerKind, sublayer: Sublayer, division: Division, weights: Sequence[float], rank: int
+) -> dict[str, range]:
+    """Return the outputs or inputs that a rank holds of each sliced tensor, by its path. Others stay whole."""
+    tensors = {tensor.path: tensor for tensor in kind.tensors}
+    held = {}
+    for path in (*division.outputs, *division.kv_outputs, *division.inputs):
+        size = tensors[path].shape[1 if path in division.inputs else 0]
+        if sublayer.by_matrix:
+            if tensors[path].role is Role.LINEAR and size >= len(weights):
+                held[path] = proportional_ranges(size, weights)[rank]
+            continue
+        units = proportional_ranges(division.units, weights)[rank]
+        count = division.units
+        if path in division.kv_outputs:
+            units = _kv_heads(units, count // division.kv_heads)
+            count = division.kv_heads
+        held[path] = range(units.start * size // count, units.stop * size // count)
+    return held
+
+
+def held_values(model: ModelConfig, layer: int, weights: Sequence[float]) -> dict[str, float]:
+    """Return the share that the largest rank holds of each split tensor in a layer of transformers, by its path."""
+    assert model.generic is not None
+    kind = model.generic.kind(layer)
+    tensors = {tensor.path: tensor for tensor in kind.tensors}
+    shares: dict[str, float] = {}
+    for sublayer in split_sublayers(model, layer, len(weights)):
+        for division, rank in product(sublayer.divisions, range(len(weights))):
+            for path, held in held_ranges(kind, sublayer, division, weights, rank).items():
+                size = tensors[path].shape[1 if path in division.inputs else 0]
+                shares[path] = max(shares.get(path, 0.0), len(held) / size)
+    return shares
+
+
 def held_share(model: ModelConfig, weights: Sequence[float]) -> float:
-    """Return the share of a layer that the largest rank holds. Of a custom block, it holds all that is not split."""
+    """Return the share of a layer that the largest rank holds. It holds all of what is not split."""
     share = max(weights) / sum(weights)
+    if (architecture := model.generic) is not None and len(weights) > 1:
+        held = 0.0
+        for number, kind in enumerate(architecture.kinds):
+            shares = held_values(model, architecture.layers.index(number), weights)
+            values = sum(tensor.size * shares.get(tensor.path, 1.0) for tensor in kind.tensors)
+            held += architecture.layers.count(number) * values
+        return held / sum(architecture.kinds[number].size for number in architecture.layers)
     if model.custom is None:
         return share
     kinds = [model.custom.kind(layer) for layer in range(model.num_layers)]
@@ -47,16 +111,17 @@ def check_tensor_parallel(model: ModelConfig, ranks: int) -> None:
             f"the block {model.block!r} has no unchanged Attention or FeedForward of tessera.nn, which ranks could "
             "split: use data_parallel, or more stages."
         )
-    if model.generic and ranks > 1:
+    if model.generic and ranks > 1 and held_share(model, (1.0,) * ranks) == 1:
         raise ValueError(
-            f"the layers of transformers' {model.generic.class_name} cannot be split over ranks: use data_parallel, or "
-            "more stages."
+            f"the config of transformers' {model.generic.class_name} has no base_model_tp_plan for its layers, so they "
+            "cannot be split over ranks: use data_parallel, or more stages."
         )
-    limits = {
-        "num_heads": (model.num_heads, "query heads"),
-        "intermediate_size": (model.intermediate_size, "feed-forward columns"),
-        "vocab_size": (model.vocab_size, "token ids"),
-    }
+    limits = {"vocab_size": (model.vocab_size, "token ids")}
+    if not model.generic:
+        limits = {
+            "num_heads": (model.num_heads, "query heads"),
+            "intermediate_size": (model.intermediate_size, "feed-forward columns"),
+        } | limits
     for name, (count, what) in limits.items():
         if ranks > count:
             raise ValueError(

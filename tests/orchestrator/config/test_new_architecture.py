@@ -122,7 +122,7 @@ def test_checkpoints_are_served_without_the_file_also_with_ids_that_the_tokenize
 @pytest.mark.parametrize(
     ("setting", "sentence"),
     [
-        ("local.tensor_parallel=2", "Gemma3ForCausalLM cannot be split over ranks"),
+        ("local.tensor_parallel=2 local.sequence_parallel=true", "Gemma3ForCausalLM needs whole sequences"),
         ("model.pretrained=owner/model", "both say what the model is"),
         ("model.block=mine", "both say what the model is"),
         ("model.num_layers=4", "change the config.json"),
@@ -136,7 +136,7 @@ def test_checkpoints_are_served_without_the_file_also_with_ids_that_the_tokenize
 def test_a_setting_that_does_not_fit_is_refused(setting, sentence):
     Path("empty").mkdir()
     with pytest.raises(ConfigError, match=sentence):
-        loaded(setting)
+        loaded(*setting.split())
 
 
 @pytest.mark.parametrize(

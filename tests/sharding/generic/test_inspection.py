@@ -119,7 +119,6 @@ def test_unlike_layers_are_cut_and_planned_by_their_own_sizes_from_a_config_alon
 @pytest.mark.parametrize(
     ("setting", "sentence"),
     [
-        ("local.tensor_parallel=2", "cannot be split over ranks"),
         ("model.rope_theta=5", "change it there"),
         ("model.lora_targets=[q_proj]", "must name some of q_a_proj"),
         ("layout.layers_per_stage=[1,2]", "first 2 layers of this model must be on the first stage"),

@@ -25,7 +25,7 @@ MODEL = ModelConfig(vocab_size=301, hidden_size=16)
 def test_loss_and_gradients_equal_those_of_torch(few, monkeypatch):
     monkeypatch.setattr(loss_chunks, "FEW_LOGITS", few)
     assert max(errors(Head(MODEL, ALONE), whole_weight())) < 1e-5
-    capped = CappedHead(MODEL, 5.0, bias=False)
+    capped = CappedHead(MODEL, ALONE, 5.0, bias=False)
     assert max(errors(capped, whole_weight(), after=lambda logits: 5 * torch.tanh(logits / 5))) < 1e-5
 
 
@@ -56,7 +56,7 @@ def test_log_probabilities_of_a_long_row_need_no_more_logits_than_a_chunk(monkey
 
 def test_a_microbatch_in_which_nothing_counts_gives_zeros():
     labels = np.full((2, 5), -1, np.int32)
-    for head in (Head(MODEL, ALONE), CappedHead(MODEL, 5.0, bias=False)):
+    for head in (Head(MODEL, ALONE), CappedHead(MODEL, ALONE, 5.0, bias=False)):
         head.weight.data = whole_weight().detach()
         objective = MicrobatchLoss(tried(by_rows), labels, None, "cpu")
         loss = head(torch.randn(2, 5, 16), torch.from_numpy(labels).long(), objective)

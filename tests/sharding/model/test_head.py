@@ -46,7 +46,7 @@ def test_a_z_loss_adds_to_the_gradients_of_counted_tokens_and_not_to_the_loss(ki
     head, x, labels = head_and_microbatch()
     if kind == "capped":
         weight = head.weight
-        head = CappedHead(ModelConfig(vocab_size=301, hidden_size=16), 5.0, bias=False)
+        head = CappedHead(ModelConfig(vocab_size=301, hidden_size=16), ALONE, 5.0, bias=False)
         head.weight = weight
     without = head(x, labels)
     head.z_loss = 0.1

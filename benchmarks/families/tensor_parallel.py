@@ -1,0 +1,205 @@
+"""Splits tiny copies of transformers' architectures over real ranks, and compares them with one rank.
+
+`python -m benchmarks.families.tensor_parallel [model_type ...]` tries all causal language models that have a
+`base_model_tp_plan`, or those named. One rank has been compared with transformers by the inspection.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import transformers
+from rich import get_console
+from torch import Tensor
+
+from benchmarks.families.tiny_models import FAMILIES, auto_class, tiny_config
+from sharding.config import ModelConfig
+from sharding.generic.library import quietly
+from sharding.inspection.inspection import inspect_model
+from sharding.inspection.tiny_copy import first_line, random_values
+from sharding.model.dropout import AdapterDropout
+from sharding.model.interface import PassContext, StageModule
+from sharding.model.kv_cache import KVCache
+from sharding.model.named_sums import PassSums
+from sharding.model.row_keys import RowKeys
+from sharding.model.stage import build_stage
+from sharding.parallel.group import ALONE, TensorParallelGroup
+from sharding.parallel.slices import parameter_slices
+from sharding.plan.pairs import PassId
+from sharding.plan.partition import whole_stage
+from sharding.plan.tensor_split import check_tensor_parallel, held_share, split_sublayers
+
+ROWS = 2
+TOKENS = 11
+PROMPT = 8
+BOUNDS = {"loss": 1e-5, "gradient": 1e-4, "logits": 1e-4}
+"""The loss is in nats. A gradient's error is relative to its largest value, and so is that of generation's logits."""
+WAIT = timedelta(minutes=2)
+
+
+@dataclass(frozen=True)
+class Case:
+    """A model, and how its ranks compute it."""
+
+    model: ModelConfig
+    weights: tuple[float, ...] = (1.0, 1.0)
+    recomputes: bool = False
+    z_loss: float = 0.0
+
+
+def tiny_model(family: str, **changes: Any) -> ModelConfig:
+    """Return the settings of a tiny copy, whose routers learn if they can. Raises ValueError if it is refused."""
+    with quietly():
+        config = tiny_config(family, **changes)
+        config.architectures = [auto_class(config)._model_mapping[type(config)].__name__]
+    model = ModelConfig(**inspect_model(json.loads(config.to_json_string(use_diff=False))), pretrained_hash="tiny")
+    assert model.generic is not None
+    if model.generic.has_router and model.generic.can_balance:
+        return replace(model, train_routers=True, expert_balance=0.1)
+    return model
+
+
+def compare(cases: Sequence[Case], folder: Path) -> list[dict[str, float] | str]:
+    """Return each case's errors, or why it has failed. All have equally many ranks, and one set of processes."""
+    ranks = len(cases[0].weights)
+    torch.multiprocessing.spawn(_serve, (cases, folder), ranks)  # type: ignore[attr-defined,no-untyped-call]
+    results: list[dict[str, float] | str] = json.loads((folder / "results.json").read_text())
+    return results
+
+
+def is_equal(result: dict[str, float] | str) -> bool:
+    """Whether a result of `compare` is within BOUNDS."""
+    return not isinstance(result, str) and all(result[name] <= bound for name, bound in BOUNDS.items())
+
+
+def _serve(rank: int, cases: Sequence[Case], folder: Path) -> None:
+    torch.set_num_threads(1)
+    ranks = len(cases[0].weights)
+    dist.init_process_group("gloo", f"file://{folder / 'rendezvous'}", WAIT, ranks, rank)
+    results: list[dict[str, float] | str] = []
+    for case in cases:
+        try:
+            with quietly():
+                results.append(_errors(case, TensorParallelGroup(rank, case.weights)))
+        except Exception as error:  # it is reported, and the other cases still count
+            results.append(first_line(error))
+    if rank == 0:
+        (folder / "results.json").write_text(json.dumps(results))
+    dist.destroy_process_group()
+
+
+def _errors(case: Case, group: TensorParallelGroup) -> dict[str, float]:
+    loss, gradients, logits = _computed(case, group)
+    errors = dict.fromkeys(BOUNDS, 0.0)
+    if group.rank:
+        return errors
+    wanted_loss, wanted_gradients, wanted_logits = _computed(case, ALONE)
+    floor = 1e-2 * max(float(gradient.abs().max()) for gradient in wanted_gradients.values())  # some are only noise
+    errors["loss"] = _error(loss, wanted_loss, 0.0) * float(wanted_loss)
+    errors["gradient"] = max(_error(gradients[name], wanted, floor) for name, wanted in wanted_gradients.items())
+    errors["logits"] = _error(logits, wanted_logits, 0.0)
+    return errors
+
+
+def _error(found: Tensor, wanted: Tensor, floor: float) -> float:
+    return float(((found - wanted).abs().max() / wanted.abs().max().clamp(min=floor)).nan_to_num(torch.inf))
+
+
+def _computed(case: Case, group: TensorParallelGroup) -> tuple[Tensor, dict[str, Tensor], Tensor]:
+    """Return the loss of a microbatch, the whole gradients, and the logits of a text that is continued."""
+    model = case.model
+    assert model.generic is not None
+    stage = build_stage(model, whole_stage(model), 0, group=group, values=_value)
+    assert stage.head is not None
+    stage.activation_checkpointing = case.recomputes
+    stage.head.z_loss = case.z_loss
+    ids_BT, labels_BT = torch.randint(model.vocab_size, (2, ROWS, TOKENS), generator=torch.Generator().manual_seed(0))
+    labels_BT[0, 1] = ~labels_BT[0, 1]
+    positions_BT = torch.arange(TOKENS).remainder(6).expand(ROWS, -1) if model.mask_documents else None
+    context = PassContext(positions=positions_BT, keys=RowKeys("step", range(ROWS)))
+    dropout = AdapterDropout(stage, model.lora_dropout, 0)
+    with PassSums(None, 1).collecting():
+        loss = dropout.run(lambda: stage(ids_BT, None, labels_BT, context), PassId(1, 0), range(ROWS), TOKENS)
+    loss.backward()  # type: ignore[no-untyped-call]
+    cache = KVCache()
+    with torch.no_grad():
+        pieces = torch.split(ids_BT[:1], [PROMPT, *[1] * (TOKENS - PROMPT)], 1)
+        own_BTV = dropout.run(lambda: torch.cat([stage(piece, cache) for piece in pieces], 1), None, range(1), TOKENS)
+    return loss.detach(), _whole_gradients(stage, group), stage.head.all_logits(own_BTV)
+
+
+def _value(name: str, shape: Sequence[int]) -> Tensor:
+    generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
+    return random_values(torch.empty(tuple(shape), device="meta"), name, generator)
+
+
+def _whole_gradients(stage: StageModule, group: TensorParallelGroup) -> dict[str, Tensor]:
+    """Add the ranks' gradients, as their slices say."""
+    slices = parameter_slices(stage)
+    trained = {name: parameter for name, parameter in stage.named_parameters() if parameter.requires_grad}
+    sizes = [torch.Size(slices[name].shape).numel() for name in trained]
+    total = torch.zeros(sum(sizes))
+    gradients = {name: part.view(slices[name].shape) for name, part in zip(trained, total.split(sizes), strict=True)}
+    for name, parameter in trained.items():
+        if parameter.grad is not None and (slices[name].partial_gradient or group.rank == 0):
+            slices[name].of(gradients[name]).copy_(parameter.grad)
+    if group.size > 1:
+        dist.all_reduce(total)
+    return gradients
+
+
+def families_with_a_plan() -> Iterator[str]:
+    """Yield FAMILIES, and the type of every other causal language model whose config has a plan."""
+    yield from FAMILIES
+    for name in transformers.models.auto.modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        if name not in FAMILIES and transformers.CONFIG_MAPPING[name].base_model_tp_plan:
+            yield name
+
+
+def _description(model: ModelConfig) -> str:
+    sublayers = [sublayer for layer in range(model.num_layers) for sublayer in split_sublayers(model, layer, 2)]
+    by_matrix = sorted({sublayer.path for sublayer in sublayers if sublayer.by_matrix})
+    return f"a rank holds {held_share(model, (1.0, 1.0)):.2f} of the layers; by matrix: {' '.join(by_matrix) or 'none'}"
+
+
+def main(families: Sequence[str]) -> None:
+    """Print a line for each family, and the counts."""
+    counts: Counter[str] = Counter()
+
+    def report(family: str, outcome: str, details: object) -> None:
+        counts[outcome] += 1
+        get_console().print(f"{family}: {outcome}; {details}", markup=False, soft_wrap=True)
+
+    cases = {}
+    for family in families or families_with_a_plan():
+        try:
+            model = tiny_model(family)
+        except Exception as error:  # the common sizes do not fit every config
+            report(family, "not on one rank either", first_line(error))
+            continue
+        try:
+            check_tensor_parallel(model, 2)
+        except ValueError as error:
+            report(family, "refused", error)
+            continue
+        cases[family] = Case(replace(model, dropout=True))
+    with tempfile.TemporaryDirectory() as folder:
+        results = compare(list(cases.values()), Path(folder)) if cases else []
+    for (family, case), result in zip(cases.items(), results, strict=True):
+        report(family, "equal" if is_equal(result) else "DIFFERENT", f"{_description(case.model)}; {result}")
+    get_console().print(dict(counts))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
