@@ -104,7 +104,7 @@ from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
-from sharding.zero.kept_weights import drop_leaf_hooks, gather_groups, keep_gathered
+from sharding.zero.kept_weights import allow_own_experts, drop_leaf_hooks, gather_groups, keep_gathered
 from sharding.zero.offloaded_start import partition_on_host
 from sharding.zero.spare_buffers import free_spare_buffers
 
@@ -228,8 +228,8 @@ class StageEngine:
         )
         self.frozen_layers = frozen_layers(stage)
         """The layers whose weights are no parameters. Generation shares these weights."""
-        frozen_hash = initial_values.frozen_hash()
         wait_for_ranks(stage_parameters(spec.model, spec.stage))
+        frozen_hash = initial_values.frozen_hash(ranks.slices, self.device)
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
@@ -268,6 +268,8 @@ class StageEngine:
         if local.zero_stage == 3:
             gather_groups(deepspeed, stage)
             drop_leaf_hooks(self._optimizer)
+            if ranks.slices.size > 1 and spec.model.generic:
+                allow_own_experts(deepspeed)
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.copies.rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)

@@ -382,7 +382,8 @@ class NamedState:
     def load_parameters(self, value: Callable[[str, tuple[int, ...]], Tensor]) -> None:
         """Replace the parameters only. `value` returns each one in full and in fp32, from its name and shape."""
         for name, held in self._slices.items():
-            self._put(name, MODEL, value(name, held.shape))
+            if not held.is_empty:
+                self._put(name, MODEL, value(name, held.shape))
 
     @torch.no_grad()
     def load_parameter(self, name: str, values: Tensor) -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from sharding.engine.host_copies import BLOCK, copy_values, moved
 from sharding.engine.zero_fragments import find_fragments
+from sharding.optimizers.builder import has_values
 from sharding.optimizers.fused_update import fused_update
 from sharding.optimizers.reproducible import ReproducibleOptimizer, update_elements
 from sharding.parallel.collectives import gather_rows
@@ -25,7 +26,7 @@ from sharding.parallel.slices import ParameterSlice
 def groups_by_name(parameters: Mapping[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, dict[str, Any]]:
     """Return the group of each parameter. Call it before DeepSpeed puts master weights into the groups."""
     groups = {id(one): group for group in optimizer.param_groups for one in group["params"]}
-    return {name: groups[id(one)] for name, one in parameters.items()}
+    return {name: groups[id(one)] for name, one in parameters.items() if has_values(one)}
 
 
 class WeightUpdate:

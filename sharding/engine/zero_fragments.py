@@ -15,6 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from sharding.engine.single_rank import MasterWeights
+from sharding.optimizers.builder import has_values
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,7 @@ def find_fragments(parameters: Mapping[str, Any], optimizer: Any) -> dict[str, F
         parameters: the engine's parameters by name.
         optimizer: the optimizer that DeepSpeed returned.
     """
+    parameters = {name: parameter for name, parameter in parameters.items() if has_values(parameter)}
     found: dict[str, Fragment | None]
     if isinstance(optimizer, MasterWeights):
         found = {name: _whole(optimizer.masters[id(parameter)]) for name, parameter in parameters.items()}

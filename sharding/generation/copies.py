@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 from torch import Tensor
@@ -14,6 +15,9 @@ from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.model.initial_values import InitialValues
+from sharding.model.loading import layers_to_freeze, load_frozen
+from sharding.model.stage import build_stage
+from sharding.parallel.frozen import FrozenMatrix
 
 
 class LoadedCopy:
@@ -37,8 +41,8 @@ class LoadedCopy:
 class CommitCopies:
     """All local ranks must make the same calls, in their turn among those of the engine.
 
-    Only the first data parallel rank has copies and computes. With LoRA, the copies share one of the frozen weights.
-    With `model.frozen`, they use the engine's own matrices.
+    Only the first group of tensor parallel ranks has copies and computes. With LoRA, the copies share one of the frozen
+    weights. With `model.frozen`, they use the engine's own matrices, and read the experts that the engine lacks.
 
     Args:
         engine: that trains.
@@ -51,7 +55,7 @@ class CommitCopies:
         self._engine = engine
         self._group = replace(engine.ranks.tensor, sequence_parallel=False)
         self._computed = replace(spec.model, dtype=compute_type)
-        self._computes = engine.ranks.copies.rank == 0
+        self._computes = engine.ranks.tokens.rank == 0
         self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)
         self._copies: dict[int, StageWeights | None] = {}
         """Version -> its copy of the weights; None on a rank that does not compute."""
@@ -73,11 +77,24 @@ class CommitCopies:
         weights = self._copies[version] = self._new_weights() if self._computes else None
         return None if weights is None else LoadedCopy(weights)
 
+    @cached_property
+    def _matrices(self) -> dict[str, FrozenMatrix]:
+        """The frozen matrices that all copies share."""
+        engine = self._engine
+        spec = engine.spec
+        matrices = {name: layer.frozen for name, layer in engine.frozen_layers.items() if layer.frozen is not None}
+        if engine.ranks.expert.size > 1:
+            values = InitialValues(spec.model, spec.seed)
+            stage = build_stage(self._computed, spec.stage, 0, "meta", self._group)
+            for name, layer in layers_to_freeze(stage, spec.model, engine.device).items():
+                if matrices[name].shape != layer.weight_slice.sizes:
+                    matrices[name] = load_frozen(name, layer, self._computed, engine.device, values)
+        return matrices
+
     def _new_weights(self) -> StageWeights:
         spec = self._engine.spec
-        lent = {name: one.frozen for name, one in self._engine.frozen_layers.items() if one.frozen is not None}
         weights = weights_class(spec.model)(
-            self._computed, spec.stage, self._group, self._engine.device, self._frozen, lent
+            self._computed, spec.stage, self._group, self._engine.device, self._frozen, self._matrices
         )
         if spec.model.lora_rank and self._frozen is None:  # from their files, as ZeRO 3 has them in pieces
             weights.load_frozen(InitialValues(spec.model, spec.seed))

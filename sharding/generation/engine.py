@@ -95,7 +95,8 @@ class ServingEngine:
         self.layout = self._layout()
         """The piece that each rank has of every trained parameter."""
         count = trained_parameters(model, spec.stage)
-        self._hash = ParameterHash(self, self._weights.trained, values.frozen_hash(), count, self.device)
+        frozen_hash = values.frozen_hash(group, self.device)
+        self._hash = ParameterHash(self, self._weights.trained, frozen_hash, count, self.device)
         if self.is_partitioned:
             calm_gloo_threads()
         trim_heap(self.parameters_count)

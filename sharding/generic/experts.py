@@ -5,7 +5,7 @@ computed as one grouped product; see `sharding.parallel.grouped_linear`. Of froz
 dequantised: on a GPU in groups, see `_expert_groups`. A group is copied and widened first, so decoding, whose time is
 that of reading the weights, takes each expert alone.
 
-No pass adds to scattered rows, which a GPU would do in any order. So a repeated microbatch gives the same bits.
+Expert and tensor parallel ranks each hold some whole experts; see `place_experts`.
 
 Legend: N tokens, K experts of each token, R rows (N x K), E experts, D hidden size, F an expert's intermediate size.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -21,7 +22,12 @@ import torch
 from torch import Tensor, nn
 
 from sharding.parallel.frozen import ALWAYS_FUSED_ROWS, DenseMatrix, FrozenMatrix
+from sharding.parallel.group import ALONE, RankGroup
 from sharding.parallel.grouped_linear import GroupedLinear, SortedRows
+from sharding.parallel.layers import ColumnParallelLinear
+from sharding.parallel.slices import whole_tensor
+from sharding.parallel.token_exchange import ExpertPlacement, SortedChoices
+from sharding.plan.expert_split import held_experts
 from sharding.plan.frozen_sizes import experts_in_a_group
 
 MATRICES = ("gate_up_proj", "up_proj", "down_proj")
@@ -45,40 +51,77 @@ def _takes_sorted_rows(module: nn.Module) -> bool:
     return type(module).__name__ == "Llama4TextExperts"
 
 
+def place_experts(layer: nn.Module, expert_ranks: RankGroup, tensor_ranks: RankGroup = ALONE) -> None:
+    """Leave a converted layer on the meta device only this rank's experts. The matrices of the others become empty.
+
+    Expert parallel ranks send each other their tokens. Tensor parallel ranks have the same tokens, so each returns its
+    experts' part of the sum, and the caller adds the parts. Biases and norms are small, and stay whole on all ranks.
+    """
+    if expert_ranks.size == tensor_ranks.size == 1:
+        return
+    for module in list(layer.modules()):
+        matrices = [child for child in module.children() if isinstance(child, ExpertLinears)]
+        if not matrices:
+            continue
+        held = held_experts(len(matrices[0]), expert_ranks.size, tensor_ranks.weights)
+        placement = ExpertPlacement(expert_ranks, [of_rank[tensor_ranks.rank] for of_rank in held])
+        vars(module)["placement"] = placement
+        for linears in matrices:
+            linears.keep_only(placement.own)
+        others = [part for child in module.children() if child not in matrices for part in child.modules()]
+        for part in (module, *others):
+            own = part.named_parameters(recurse=False)
+            vars(part)["held_slices"] = {name: whole_tensor(value.shape, partial_gradient=True) for name, value in own}
+
+
 def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **named: Tensor) -> Tensor:
     """Take the place of the module's `forward`: return the weighted sum of each token's experts, [N, D]."""
-    count = len(module.down_proj_0)
+    placement: ExpertPlacement | None = vars(module).get("placement")
     if _takes_sorted_rows(module):
-        return _of_sorted_rows(module, hidden_states, count)
+        return _of_sorted_rows(module, hidden_states, placement)
     chosen_NK, weights_NK = sorted((*routing, *named.values()), key=torch.is_floating_point)
-    experts_R, order_R = chosen_NK.flatten().long().sort(stable=True)
-    rows = _Rows(experts_R, count)
-    tokens_R = order_R // chosen_NK.shape[-1]
-    places_NK = order_R.argsort().view(chosen_NK.shape)
-    weights_R1 = _Spread.apply(weights_NK.reshape(-1, 1), order_R, places_NK.view(-1, 1))
-    inner_RF = _inner(module, _Spread.apply(hidden_states, tokens_R, places_NK), rows)
-    is_linear = not module.has_post_expert_norm and getattr(module, "down_proj_bias", None) is None
-    if is_linear and inner_RF.shape[1] <= hidden_states.shape[1]:  # the narrower side is less to compute and to keep
+    if placement is None:
+        return _weighted_sums(module, hidden_states, SortedChoices.of(chosen_NK), weights_NK)
+    return placement.routed(partial(_weighted_sums, module), hidden_states, chosen_NK, weights_NK)
+
+
+def _weighted_sums(module: Any, x_ND: Tensor, choices: SortedChoices, weights_NK: Tensor) -> Tensor:
+    """Return the weighted sum of those experts of each token that are among the `choices`."""
+    rows = _Rows(choices.chosen_R, module.down_proj_0.held)
+    weights_R1 = choices.of_choices.spread(weights_NK.reshape(-1, 1))
+    inner_RF = _inner(module, choices.of_tokens.spread(x_ND), rows)
+    has_norm = getattr(module, "has_post_expert_norm", False)
+    is_linear = not has_norm and getattr(module, "down_proj_bias", None) is None
+    if is_linear and inner_RF.shape[1] <= x_ND.shape[1]:  # the narrower side is less to compute and to keep
         y_RD = _project(module, "down_proj", inner_RF * weights_R1.to(inner_RF.dtype), rows)
     else:
         y_RD = _project(module, "down_proj", inner_RF, rows)
-        if module.has_post_expert_norm:
-            y_RD = module._apply_post_expert_norm(y_RD, experts_R)
+        if has_norm:
+            y_RD = module._apply_post_expert_norm(y_RD, rows.experts_R)
         y_RD = y_RD * weights_R1.to(y_RD.dtype)
-    y_ND: Tensor = _Collect.apply(y_RD, tokens_R, places_NK)
-    return y_ND.to(hidden_states.dtype)
+    return choices.of_tokens.collect(y_RD).to(x_ND.dtype)
 
 
-def _of_sorted_rows(module: Any, x_RD: Tensor, count: int) -> Tensor:
-    """Each expert gets all tokens, as zeros where it is not chosen. Decoding skips those, and so their weights."""
-    tokens = len(x_RD) // count
+def _of_sorted_rows(module: Any, x_RD: Tensor, placement: ExpertPlacement | None) -> Tensor:
+    """Each expert gets all tokens, as zeros where it is not chosen. Decoding skips those, and so their weights.
+
+    Nor do they travel: a gated expert without biases gives a row of zeros neither a result nor a gradient.
+    """
+    experts = range(len(module.down_proj_0))
+    tokens = len(x_RD) // len(experts)
     experts_R = torch.arange(len(x_RD), device=x_RD.device) // tokens
+    if placement is not None:
+        choices = SortedChoices.among(experts_R[:, None], x_RD.any(-1, keepdim=True))
+        chosen = choices.chosen_R[:, None]
+        x = choices.of_tokens.spread(x_RD)
+        y = placement.routed(partial(_weighted_sums, module), x, chosen, x.new_ones(chosen.shape))
+        return choices.of_tokens.collect(y)
     if torch.is_grad_enabled() or x_RD.is_meta or tokens > ALWAYS_FUSED_ROWS:
-        return _by_expert(module, x_RD, _Rows(experts_R, count))
+        return _by_expert(module, x_RD, _Rows(experts_R, experts))
     is_chosen_R = x_RD.any(-1)
     y_RD = torch.zeros_like(x_RD)
     if len(chosen := experts_R[is_chosen_R]):
-        y_RD[is_chosen_R] = _by_expert(module, x_RD[is_chosen_R], _Rows(chosen, count)).to(x_RD.dtype)
+        y_RD[is_chosen_R] = _by_expert(module, x_RD[is_chosen_R], _Rows(chosen, experts)).to(x_RD.dtype)
     return y_RD
 
 
@@ -90,7 +133,7 @@ def works_in_groups(x: Tensor) -> bool:
 class _Rows(SortedRows):
     """Also has the groups of frozen experts, which all products of a pass share."""
 
-    def __init__(self, experts_R: Tensor, experts: int) -> None:
+    def __init__(self, experts_R: Tensor, experts: range) -> None:
         super().__init__(experts_R, experts)
         self._groups: dict[int, list[ExpertGroup]] = {}
 
@@ -104,13 +147,24 @@ class _Rows(SortedRows):
 class ExpertLinears(GroupedLinear):
     """One matrix of each expert, trained or frozen."""
 
+    def keep_only(self, experts: range) -> None:
+        """Give each other expert an empty slice, under its usual name."""
+        self.held = experts
+        layer: Any
+        for expert, layer in enumerate(self):
+            if expert not in experts:
+                with torch.device("meta"):
+                    self[expert] = ColumnParallelLinear(layer.in_features, layer.out_features, range(0))
+
     def forward(self, x_RI: Tensor, *, rows: SortedRows) -> Tensor:
         """Return each row times the transposed matrix of its expert."""
-        first: Any = self[0]
-        if first.weight.requires_grad:
+        first: Any = self[self.held.start if self.held else 0]
+        if self.held and first.weight.requires_grad:
             return super().forward(x_RI, rows=rows)
+        if not len(x_RI):  # the backward pass must still reach the input, since other ranks wait for its gradient
+            return x_RI[:, :1].expand(0, first.weight_slice.shape[0])
         assert isinstance(rows, _Rows)
-        layers: list[Any] = list(self)
+        layers: list[Any] = list(self)[self.held.start : self.held.stop]
         used = [expert for expert, count in enumerate(rows.counts) if count]
         is_decoding = not torch.is_grad_enabled() and len(x_RI) <= ALWAYS_FUSED_ROWS * len(used)
         most = experts_in_a_group(first.in_features * first.out_features)
@@ -154,39 +208,6 @@ def _products(module: Any, matrix: str, x: Tensor, rows: _Rows) -> list[Tensor]:
 
 def _joined(parts: list[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
-
-
-def _sum_of_rows(rows_RD: Tensor, places_NK: Tensor) -> Tensor:
-    """Return the sum of each token's rows, with one pass over them."""
-    if places_NK.shape[1] == 1:
-        return rows_RD.index_select(0, places_NK[:, 0])
-    return nn.functional.embedding_bag(places_NK, rows_RD.detach().contiguous(), mode="sum")
-
-
-class _Spread(torch.autograd.Function):
-    """Copies each token to its rows. `tokens_R` has the token of each row, and `places_NK` the rows of each token."""
-
-    @staticmethod
-    def forward(ctx: Any, x_ND: Tensor, tokens_R: Tensor, places_NK: Tensor) -> Tensor:
-        ctx.places_NK = places_NK
-        return x_ND.index_select(0, tokens_R)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return _sum_of_rows(gradients[0], ctx.places_NK), None, None
-
-
-class _Collect(torch.autograd.Function):
-    """Sums the rows of each token. It is the transpose of `_Spread`."""
-
-    @staticmethod
-    def forward(ctx: Any, y_RD: Tensor, tokens_R: Tensor, places_NK: Tensor) -> Tensor:
-        ctx.tokens_R = tokens_R
-        return _sum_of_rows(y_RD, places_NK)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return gradients[0].index_select(0, ctx.tokens_R), None, None
 
 
 class _BiasOfRows(torch.autograd.Function):

@@ -22,6 +22,7 @@ from sharding.dtypes import DTYPES
 from sharding.generic.attention import keep_attention_fused
 from sharding.generic.cache import InputCache, StageCache
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
+from sharding.generic.experts import place_experts
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
 from sharding.generic.tensor_parallel import connect_ranks, slice_sublayer
@@ -110,6 +111,7 @@ class GenericStage(StageModule):
                 f"`pip install '{requirement(model.transformers_version)}'`."
             )
         convert_layer(layer, tensors, self._shell.in_fp32)
+        place_experts(layer, self._expert_ranks)
         sublayers = split_sublayers(model, number, self._group.size)
         for sublayer in sublayers:
             slice_sublayer(layer, self._architecture.kind(number), sublayer, self._group)

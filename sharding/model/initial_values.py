@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import cached_property, partial
 
 import torch
+import torch.distributed as dist
 from blake3 import blake3
 from torch import Tensor
 
@@ -17,6 +18,7 @@ from sharding.generic.initialization import Initializer
 from sharding.model.learned_ends import both_ends
 from sharding.model.own_block import seeded_block
 from sharding.model.usual_values import with_usual_values
+from sharding.parallel.group import ALONE, RankGroup
 from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
@@ -121,9 +123,24 @@ class InitialValues:
             value = value.where(~value.isnan(), initial_value(self._model, self._seed, name, shape))
         return _rounded(value, self._model)
 
-    def frozen_hash(self) -> bytes:
-        """Return a hash of the frozen weights that were read so far; empty if there are none."""
-        return blake3(b"".join(one for _, one in sorted(self._frozen.items()))).digest() if self._frozen else b""
+    def leave_to_other_rank(self, name: str) -> None:
+        """Note a parameter that this rank does not read, since it holds nothing of it."""
+        if self._model.lora_rank:
+            self._frozen[name] = bytes(blake3.digest_size)
+
+    def frozen_hash(self, ranks: RankGroup = ALONE, device: str = "cpu") -> bytes:
+        """Return a hash of the frozen weights that were read so far; empty if there are none.
+
+        It is a collective call of `ranks`, which hold the stage together and send from `device`.
+        """
+        if not self._frozen:
+            return b""
+        digests = b"".join(digest for _, digest in sorted(self._frozen.items()))
+        if ranks.size > 1:  # the digests of other ranks' experts are zero
+            joined = torch.frombuffer(bytearray(digests), dtype=torch.uint8).to(device)
+            dist.all_reduce(joined, dist.ReduceOp.MAX, ranks.processes)
+            digests = joined.cpu().numpy().tobytes()
+        return blake3(digests).digest()
 
 
 def zero_values(name: str, shape: Sequence[int]) -> Tensor:

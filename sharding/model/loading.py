@@ -71,7 +71,9 @@ def freeze(layer: nn.Module, matrix: FrozenMatrix, device: str) -> None:
 
 def load_slice(target: Tensor, name: str, held: ParameterSlice, values: Values) -> None:
     """Write this rank's slice of a parameter into a tensor. Raises PretrainedError."""
-    if isinstance(values, InitialValues) and held.shape and (source := values.source(name, held.shape)) is not None:
+    if held.is_empty:
+        _skip(name, values)
+    elif isinstance(values, InitialValues) and held.shape and (source := values.source(name, held.shape)) is not None:
         _copy_rows(target, source, held, rounded=values.rounds_to_bf16)
     else:
         target.copy_(held.of(values(name, held.shape)))
@@ -80,6 +82,9 @@ def load_slice(target: Tensor, name: str, held: ParameterSlice, values: Values) 
 def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, values: Values) -> FrozenMatrix:
     """Return the frozen weight of a layer. An embedding is only looked up, so it stays on the host."""
     held = layer.weight_slice
+    if held.is_empty:
+        _skip(name, values)
+        return DenseMatrix(torch.empty(held.sizes))
     is_linear = isinstance(layer, SlicedLinear)
     quantizes = isinstance(layer, SlicedLinear) and layer.may_quantize
     source = None
@@ -97,6 +102,11 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
     dense = torch.empty(held.sizes, dtype=dtype, device=device if is_linear else "cpu")
     _copy_rows(dense, source, held, rounded=rounded)
     return DenseMatrix(dense)
+
+
+def _skip(name: str, values: Values) -> None:
+    if isinstance(values, InitialValues):
+        values.leave_to_other_rank(name)
 
 
 def _copy_rows(target: Tensor, source: TensorSource, held: ParameterSlice, *, rounded: bool) -> None:

@@ -41,10 +41,16 @@ def build_optimizer(
     Raises ValueError for an unknown name.
     """
     hidden_apart = traits(config).orthogonalizes
-    groups = without_names(parameter_groups(named_parameters, config, model, hidden_apart=hidden_apart))
+    held = [(name, parameter) for name, parameter in named_parameters if has_values(parameter)]
+    groups = without_names(parameter_groups(held, config, model, hidden_apart=hidden_apart))
     others = {"betas": (config.beta1, config.beta2), "eps": config.eps, "momentum": config.momentum}
     with_rules = [{**group, **others, "rule": _rule(config, group["hidden"])} for group in groups]
     return ReproducibleOptimizer(with_rules, config.lr)
+
+
+def has_values(parameter: nn.Parameter) -> bool:
+    """Whether a parameter has elements, even if ZeRO 3 has partitioned them. Another rank's expert has none."""
+    return bool(getattr(parameter, "ds_numel", parameter.numel()))
 
 
 def build_whole_optimizer(

@@ -10,7 +10,7 @@ Legend: R rows, E experts, I inputs, O outputs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import pairwise
 from typing import Any
@@ -31,12 +31,12 @@ class SortedRows:
 
     Args:
         experts_R: the expert of each row, in ascending order.
-        experts: the number of experts.
+        experts: those that this rank holds, which have all the rows.
     """
 
-    def __init__(self, experts_R: Tensor, experts: int) -> None:
+    def __init__(self, experts_R: Tensor, experts: range) -> None:
         self.experts_R = experts_R
-        numbers_E = torch.arange(experts, device=experts_R.device)
+        numbers_E = torch.arange(experts.start, experts.stop, device=experts_R.device)
         self.ends_E = torch.searchsorted(experts_R, numbers_E, right=True, out_int32=True)
         """The row after each expert's last one."""
 
@@ -58,13 +58,18 @@ class GroupedLinear(nn.ModuleList):
     record: Callable[[Tensor, Tensor, SortedRows], None] | None = None
     """Takes input and output gradient, once `WeightGradients` has set it. Until then torch gets the gradients."""
 
+    def __init__(self, layers: Iterable[nn.Module]) -> None:
+        super().__init__(layers)
+        self.held = range(len(self))
+        """The experts that this rank computes. The weights of the others are empty."""
+
     def borrowed_parameters(self) -> Iterator[tuple[nn.Module, nn.Parameter]]:
         """Yield this module with each weight, which ZeRO 3 must gather for it, since the layers are never called."""
-        return ((self, parameter) for parameter in self.parameters())
+        return ((self, parameter) for expert in self.held for parameter in self[expert].parameters())
 
     def weights(self) -> list[Tensor]:
-        """Return the weight of each expert."""
-        layers: Any = self._modules.values()
+        """Return the weight of each expert that this rank holds."""
+        layers: Any = list(self._modules.values())[self.held.start : self.held.stop]
         return [layer._parameters["weight"] for layer in layers]  # ten times as fast as the attribute
 
     def forward(self, x_RI: Tensor, *, rows: SortedRows) -> Tensor:
@@ -143,12 +148,12 @@ def _stacked_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Tensor:
     return gradients_EOI.masked_fill_(is_empty_E[:, None, None], 0.0)
 
 
-def _is_aligned(x: Tensor, outputs: int) -> bool:
-    return not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
+def _fits_grouped_mm(x: Tensor, outputs: int) -> bool:
+    return len(x) > 0 and not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
 
 
 def _has_kernel(x: Tensor, outputs: int, rows: SortedRows) -> bool:
-    return _is_aligned(x, outputs) and len(rows.ends_E) <= MAX_GROUPS and accelerator(x.device).groups_products()
+    return _fits_grouped_mm(x, outputs) and len(rows.ends_E) <= MAX_GROUPS and accelerator(x.device).groups_products()
 
 
 def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forward: bool) -> Tensor:
@@ -158,7 +163,7 @@ def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forwa
         weights_EOI = _as_one_tensor(weights)
         if weights_EOI is None:
             weights_EOI = torch.stack(list(weights))
-    elif x.is_cpu and _is_aligned(x, outputs):  # there `grouped_mm` is the loop below in C++, which is not worth a copy
+    elif x.is_cpu and _fits_grouped_mm(x, outputs):  # there it is the loop below in C++, which is not worth a copy
         weights_EOI = _as_one_tensor(weights)
     if weights_EOI is not None:
         return nn.functional.grouped_mm(x, weights_EOI.mT if is_forward else weights_EOI, offs=rows.ends_E)

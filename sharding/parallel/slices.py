@@ -25,6 +25,11 @@ class ParameterSlice:
     """Whether ranks that hold the same element compute parts of its gradient, to be added. Otherwise each of them
     computes the whole gradient, as for norms."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the rank holds nothing of the tensor, as of another rank's expert."""
+        return 0 in self.sizes
+
     def of(self, whole: Tensor) -> Tensor:
         """Return the slice of a whole tensor; a view."""
         for dimension, (offset, size) in enumerate(zip(self.offsets, self.sizes, strict=True)):

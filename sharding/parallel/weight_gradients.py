@@ -196,7 +196,7 @@ class WeightGradients:
             layer.is_recomputed = getattr(module, "activation_checkpointing", False)
         for name, group in parts:
             if isinstance(group, GroupedLinear):
-                group.record = partial(self._record_group, [f"{name}.{index}.weight" for index in range(len(group))])
+                group.record = partial(self._record_group, [f"{name}.{index}.weight" for index in group.held])
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers

@@ -18,6 +18,15 @@ def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
             deepspeed.zero.register_external_parameter(reader, parameter)
 
 
+def allow_own_experts(deepspeed: Any) -> None:
+    """Let ranks that are no copies gather different parameters.
+
+    DeepSpeed compares its recorded order on all processes, although only copies gather together.
+    """
+    coordinator = deepspeed.runtime.zero.partitioned_param_coordinator
+    coordinator.assert_ints_same_as_other_ranks = lambda ints: None
+
+
 def drop_leaf_hooks(optimizer: Any) -> None:
     """A custom block is a leaf module, whose parameters are gathered together. Its gradients are summed elsewhere."""
     while optimizer._leaf_module_hooks:

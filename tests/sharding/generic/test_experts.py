@@ -114,7 +114,7 @@ def test_weights_are_stacked_without_a_copy_only_if_they_lie_in_a_row():
 @pytest.mark.usefixtures("with_kernel")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_first_gradients_overwrite_all_sums_and_later_ones_are_added_in_fp32(dtype):
-    rows = grouped_linear.SortedRows(torch.tensor([1, 1, 3]), 4)
+    rows = grouped_linear.SortedRows(torch.tensor([1, 1, 3]), range(4))
     x, g = torch.arange(48).view(2, 3, 8).remainder(5).to(dtype)
     sums = torch.full((4, 8, 8), torch.nan)
     for to_zero in (True, False):
