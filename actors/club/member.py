@@ -86,7 +86,7 @@ class ClubMember(ParticipantExtension):
             self._agreed = AgreedChanges(self._folder, spec.checkpoint.first_timeline)
         return replace(
             setup,
-            members_return=True,
+            hosted=True,
             host_may_stop=True,
             awaits_disks=spec.mesh.labs,
             changes=self._agreed or TrusteesChange(),

@@ -156,7 +156,7 @@ class RunCheckpoints:
             if (keeping := self.keeping) is not None:
                 usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
                 found = events.CheckpointsListed(usable, tuple(one for one in found.manifests if one[:2] in usable))
-            if self.sealed is not None and self.protocol.context.setup.members_return:
+            if self.sealed is not None and self.protocol.context.absence.announces_stored_checkpoints:
                 await self.sealed.announce_signed([one for one in found.manifests if not self._has_rival(*one)])
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))

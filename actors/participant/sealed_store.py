@@ -107,8 +107,9 @@ class SealedStore:
 
     def _posts(self) -> bool:
         context = self.context
-        if context.view.member(context.me.peer_id) is None:  # it catches up, and may be the only one with the store
-            return not (context.setup.members_return or context.setup.ticket) and has_store(context, context.me.peer_id)
+        if context.view.member(context.me.peer_id) is None:
+            may_post = context.absence.posts_while_catching_up and not context.setup.ticket
+            return may_post and has_store(context, context.me.peer_id)
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
         able = (peer for peer in here if self.keeping is not None or has_store(context, peer))
         return context.me.peer_id in islice(able, POSTERS)
@@ -306,7 +307,7 @@ class SealedStore:
         began = clock()
         told = ""
         again_s = ASK_AGAIN_S
-        awaits_people = context.setup.members_return  # trustees are then switched off for hours, like the members
+        awaits_people = context.absence.awaits_trustees
         begins_run = first and not (context.decision.rollbacks or awaits_people)
         while is_awaited():
             waited_s = clock() - began

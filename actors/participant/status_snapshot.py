@@ -168,9 +168,8 @@ def _away(spec: ParticipantSpec, core: Membership, protocol: StepProtocol | None
     stages = {name: stage for name, stage, _ in spec.places}
     if protocol is not None and protocol.started:
         context = protocol.context
-        earlier = [one.decision for one in context.proofs.view_changes] if context.setup.members_return else []
         known: list[MemberRecord | Voter] = [*core.records.values()]
-        known += [member for decision in (*earlier, context.decision) for member in decision.members]
+        known += context.absence.expected_members(context.decision)
         for one in known:
             stages[one.name] = -1 if context.decision.is_barred(one.peer_id) else one.stage
     here = {one.name for one in _present(core)}

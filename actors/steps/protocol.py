@@ -187,7 +187,7 @@ class StepProtocol:
         interruption_parts: tuple[Part, ...] = ()
         if make_interruption := replacement(extension.interruption for extension in extensions):
             interruption_parts = (pauses, make_interruption(pauses, worker.queue, saver))
-        elif setup.members_return or setup.sites_return:
+        elif setup.sites_return:
             interruption_parts = (pauses, Interruption(context, pauses, worker.queue))
 
         core = CoreParts(worker, averaging, leader, election, quorum, report, signatures)

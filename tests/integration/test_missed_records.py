@@ -23,7 +23,7 @@ from tests.worlds.runtime.club import ClubWorld, club_spec
 def test_the_hosts_folder_proves_all_steps_after_its_absence_and_a_power_cut_of_all(tmp_path, monkeypatch, returns):
     """With 33 returns of a guest, the host misses more decisions and changes of view than participants remember."""
     # As in a large club, whose members hand their votes back.
-    monkeypatch.setattr("actors.steps.recovery.view_change.fewest_voters", lambda context: 3)
+    monkeypatch.setattr("actors.steps.club.returning_members.fewest_voters", lambda context: 3)
     spec = club_spec(2, 400 if returns else 40)
     spec = replace(spec, train=replace(spec.train, num_microbatches=2))
     with ClubWorld(0, (2, 3 if returns else 2), spec, compute_s=10.0) as world:

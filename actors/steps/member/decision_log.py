@@ -281,7 +281,7 @@ class DecisionCheck:
         proofs = self._context.proofs
         # A process without any view knows no voters whose signatures it could check.
         if view.number < 0:
-            if self._may_be_of_another_run(peer, message):
+            if context.absence.may_be_of_another_run(peer, message):
                 return False
             if context.setup.trusted_decision:
                 return self._follows_ticket(peer, message)
@@ -299,16 +299,16 @@ class DecisionCheck:
             self._unproven = None
             context.timeouts.cancel(("newcomer",))
             return True
-        if message.proof.view_number <= reached.number and context.setup.members_return:
-            # Honest members of the club's other runs send these too, since their votes are for other settings.
-            context.ignore("a decision that no quorum of this run has signed")
-        elif message.proof.view_number <= reached.number:
+        is_unproven = message.proof.view_number <= reached.number
+        if is_unproven and context.absence.reports_unproven_decisions:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
+        elif is_unproven:
+            context.ignore("a decision that no quorum of this run has signed")
         elif message.continues:  # what others agree on counts only for their newest decisions
             context.ignore("a page that does not follow on the known view")
         elif message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
-        elif self._may_be_of_another_run(peer, message):
+        elif context.absence.may_be_of_another_run(peer, message):
             return False
         elif view.number == 0:  # only a guess from gossip, from which no proof may lead
             return self._agreed(peer, message)
@@ -316,28 +316,6 @@ class DecisionCheck:
             self._unproven = message
             self._wait_for_others()
         return False
-
-    def _may_be_of_another_run(self, peer: str, message: Decided) -> bool:
-        """Whether the votes in a message may be for other settings, so that no agreement of others counts for it.
-
-        All runs of a club have one id and the same keys. Between two of them, some members are still in the old one.
-        """
-        context = self._context
-        if not context.setup.members_return:
-            return False
-        shown = [proven for proven in (*(message.earlier or ()), message.proven) if proven.proof.votes]
-        views = {proven.decision.view_number: proven.decision.view for proven in shown}
-        for first in (proven.decision for proven in shown if proven.decision.slot == 1):
-            founders = (Voter(member.peer_id, 0, member.name, member.stage) for member in first.members)
-            views.setdefault(0, CommittedView(0, tuple(sorted(founders))))
-        checkable = [proven for proven in shown if proven.proof.view_number in views]
-        if not checkable and message.earlier is None:
-            context.send(peer, DecisionRequest(context.decision.slot))
-            return True
-        if not checkable or any(context.proofs.proves(views[proven.proof.view_number], proven) for proven in checkable):
-            return False
-        context.ignore("a decision of another run of the club")
-        return True
 
     def ask_for_page(self, peer: str) -> None:
         """Ask a peer for the decisions that follow on the known one."""

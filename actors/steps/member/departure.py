@@ -61,9 +61,7 @@ class Departure(Part):
         if member is None:
             context.ignore("the end of the run, from a participant without a vote")
             return
-        replaceable = message.alone and (
-            context.setup.members_return or (view.number > 0 and len(view.replicas(member.stage)) > 1)
-        )
+        replaceable = message.alone and context.absence.outlasts_failure(view, member)
         only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
         has_no_say = view.is_outside_committee(peer) and view.number > 0 and not message.stopped
         if not (replaceable or only_itself or has_no_say):

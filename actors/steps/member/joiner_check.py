@@ -50,8 +50,7 @@ class JoinerCheck(Part):
         """A participant without a vote asks for one."""
         context = self._context
         known = context.peers.generations.get(peer, -1)
-        # A copied vote that is used again goes back to its earlier generation.
-        if message.report.generation > known or (context.setup.members_return and message.report.generation < known):
+        if context.absence.is_new_process(message.report.generation, known):
             context.peers.generations[peer] = message.report.generation
             self._election.restarted(peer)
         self._leader.request(peer, message)

@@ -279,9 +279,7 @@ class Leader(Part):
         context = self._context
         generation = message.report.generation
         if context.view.is_admitted(sender, generation):
-            if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
-                self.admission_queue.forget(sender)  # see `CopiedVote`
-                context.everyone.vote_resumed()
+            context.absence.member_reported(sender, generation, self.admission_queue)
             self.admission_queue.note_commit(sender, message.report)
             for kind in self.kinds.all:
                 kind.member_reported(sender, message.report)
@@ -350,10 +348,7 @@ class Leader(Part):
 
     def peer_lost(self, peer: str) -> None:
         """A peer cannot be reached, so others have to do its work."""
-        if self._context.setup.members_return:  # its next process has other wishes, and may have another folder
-            self.admission_queue.leaving.pop(peer, None)
-            self.admission_queue.forget(peer)
-            self._context.peers.generations.pop(peer, None)
+        self._context.absence.peer_lost(peer, self.admission_queue)
         self.peers_changed()
 
     def peer_forgotten(self, peer: str) -> None:

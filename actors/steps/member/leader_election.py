@@ -329,13 +329,6 @@ class Quorum(Part):
 # member of the new mesh has heard of it. Without a deadline, the run would wait for its parameters for ever.
 
 
-ABSENT_TIMEOUTS = 6.0
-"""Time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more slowly than
-the others lose their vote; with more, the run waits longer for those that never return."""
-HOSTED_TIMEOUTS = 1.0
-"""Replaces `ABSENT_TIMEOUTS` in a club's run, where a voter that is absent is probably off for hours."""
-
-
 class AbsentVoters(Part):
     """Asks the mesh about each voter that has been unreachable for long, and is not declared dead."""
 
@@ -361,8 +354,7 @@ class AbsentVoters(Part):
 
     @property
     def _timeout_s(self) -> float:
-        setup = self._context.setup
-        return (HOSTED_TIMEOUTS if setup.members_return else ABSENT_TIMEOUTS) * setup.min_timeout_s
+        return self._context.absence.voter_timeouts * self._context.setup.min_timeout_s
 
     def _is_absent(self, peer: str) -> bool:
         """Whether a member is neither reachable nor known to be gone.

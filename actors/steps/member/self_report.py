@@ -70,7 +70,7 @@ class SelfReport(Part):
         followed = context.plan.last_order[:2] == (context.paxos.slot, context.paxos.promised)
         unreachable = self.unreachable()
         self._missed = frozenset(unreachable)
-        may_restore = context.setup.awaits_stages and not context.held.built  # its disk may have the commit
+        may_restore = context.awaits_stages and not context.held.built  # its disk may have the commit
         report = MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
@@ -215,9 +215,9 @@ class SelfReport(Part):
     @property
     def needed(self) -> bool:
         """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
-        not. One that returns takes them along, and brings them back. One whose node goes only has to save them."""
+        not. One whose node goes only has to save them."""
         context = self._context
-        if context.setup.members_return:
+        if not context.absence.keeps_last_replica:
             return False
         overdue = context.process.overdue
         if overdue is not None and (is_step_saved(context) or overdue.saved_commit == context.step):

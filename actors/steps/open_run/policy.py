@@ -38,6 +38,7 @@ WITH_HOLDERS = RecoveryRules(
     avoids_slow_transfers=True,  # the providers are on home links
     relies_on_snapshots=True,  # a holder writes one after each round
     waits_for_founders=True,
+    waits_for_sites=False,  # the wait for founders takes its place
     waits_for_slow_writers=True,
     moves_only_contributors=True,
     has_deep_pipeline=True,

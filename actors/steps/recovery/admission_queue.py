@@ -7,7 +7,6 @@ from enum import Enum
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.membership_messages import (
-    Abort,
     AdmissionRequest,
     LeaveRequest,
     RequestDenied,
@@ -135,11 +134,7 @@ class AdmissionQueue:
         context = self._context
         if config_hash == context.setup.config_hash:
             return True
-        if context.setup.members_return:  # the sender must go on listening, to be shown the club's newest notice
-            context.send(sender, RequestDenied(f"{context.me.name} is in another run of the club", False))
-        else:
-            reason = f"the run of {context.me.name} has another config: start with the same config file"
-            context.send(sender, Abort(reason))
+        context.send(sender, context.absence.answer_to_other_config(context.me.name))
         return False
 
     def begin_slot(self) -> None:

@@ -195,7 +195,7 @@ class PartWriting:
             self.report(now, part)
         elif self.under_way - {now.place}:
             now.waiting.add(part)
-        elif (*now.place, part) not in self._writing or not context.setup.orders_checkpoints:
+        elif (*now.place, part) not in self._writing or not context.orders_checkpoints:
             context.out.append(effect)
             self._writing = {key: one for key, one in self._writing.items() if key[:2] == now.place}
             self._writing[*now.place, part] = effect
@@ -243,7 +243,7 @@ class PartWriting:
         """Note a part that the shards have written, and report it if it belongs to the checkpoint under way."""
         context = self._context
         effect = self._writing.pop((event.timeline, event.commit, event.part), None)
-        if effect is not None and context.setup.orders_checkpoints:
+        if effect is not None and context.orders_checkpoints:
             self._written[context.me.stage, event.part] = effect, context.now, event.receipt
         if now is None or (event.timeline, event.commit) != now.place:
             return

@@ -137,7 +137,7 @@ class CheckpointSaver(Part):
 
         All members may have been off since a checkpoint that no decision names.
         """
-        if self._context.setup.insists_on_checkpoints:
+        if self._context.absence.insists_on_checkpoints:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
 
@@ -289,7 +289,7 @@ class CheckpointSaver(Part):
         context = self._context
         is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
         setup = context.setup
-        is_expected = setup.orders_checkpoints or setup.is_supervised or context.step in context.saved.before_retry
+        is_expected = context.orders_checkpoints or setup.is_supervised or context.step in context.saved.before_retry
         # A stop without a quorum has no leader.
         is_stoppers = peer in context.peers.stopping and message.slot == context.decision.slot
         is_leaders |= is_stoppers and setup.checkpoint.is_on_nodes and not context.view.tolerated
@@ -356,7 +356,7 @@ class CheckpointSaver(Part):
 
     def _repeat_later(self) -> None:
         setup = self._context.setup
-        if setup.orders_checkpoints and not self._context.mesh.rules.repeats_messages:
+        if self._context.orders_checkpoints and not self._context.mesh.rules.repeats_messages:
             self._context.timeouts.after(self._context.now, ("repeat",), REPEAT_TIMEOUTS * setup.min_timeout_s, "")
 
     @on_timer("repeat")

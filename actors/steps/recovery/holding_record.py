@@ -49,8 +49,8 @@ class HoldingRecord(Part):
         if not (self._is_due and (setup.checkpoint_interval or serves_guests) and context.view.number > 0):
             return
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
-        if serves_guests:  # a club's guests have its sealed store, too, and its host may be off
-            able = (peer for peer in here if setup.members_return or not is_guest(context, peer))
+        if serves_guests:
+            able = (peer for peer in here if context.absence.guests_share_store or not is_guest(context, peer))
         else:
             able = (peer for peer in here if has_store(context, peer))
         writers = islice(able, WRITERS + setup.liars)

@@ -264,7 +264,7 @@ def lost_stage_watch(context: StepContext) -> LostStageWatch:
     for make in _OTHER_WATCH.all():
         if (watch := make(context)) is not None:
             return watch
-    if context.setup.awaits_stages:
+    if context.awaits_stages:
         return ReturningStages(context)
     return ReplacedStages(context) if replaces_stages(context) else LostStageWatch(context)
 

@@ -42,13 +42,9 @@ from actors.steps.shared.stage_assignment import (
 from actors.steps.shared.steering_rules import next_changes
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.verdict import pardons_with
-from actors.steps.shared.voter_choice import fewest_voters, has_reachable_quorum, new_member, with_voters
+from actors.steps.shared.voter_choice import has_reachable_quorum, new_member, with_voters
 from checkpoint.format.holdings import Holdings
 from sharding.train_config import LostStagePolicy
-
-UNNOTICED_LOSS_S = 30.0
-"""A newcomer to a hosted run waits this long before it becomes a further replica. It may have come to replace a machine
-whose loss nobody has noticed yet, and its share may never allow it a second stage."""
 
 
 @dataclass(frozen=True)
@@ -121,14 +117,10 @@ class _Draft:
                 self.liars[peer] = proof
                 self.events.append(LiarRemoved(self._context.named(peer)))
         for peer, member in list(self.members.items()):
-            newer = self._admission_queue.newest_generation(peer) > member.generation
-            if peer != self._context.me.peer_id and (newer or (peer in self._context.peers.gone and self._may_shrink)):
+            has_restarted = self._admission_queue.newest_generation(peer) > member.generation
+            loses_seat = peer in self._context.peers.gone and self._context.absence.may_unseat(len(self.members))
+            if peer != self._context.me.peer_id and (has_restarted or loses_seat):
                 del self.members[peer]
-
-    @property
-    def _may_shrink(self) -> bool:
-        """Whether a member that is away may lose its vote. See `fewest_voters` for a run whose members return."""
-        return not self._context.setup.members_return or len(self.members) > fewest_voters(self._context)
 
     def convict(self) -> tuple[Evidence, ...]:
         """Remove one participant whose work is proven wrong; return the evidence."""
@@ -196,14 +188,10 @@ class _Draft:
             if group := certified_group(context, peer):
                 groups = tuple(sorted((*groups, (peer, group))))
             drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
-            chooses = not ticket or context.setup.layout.guests_choose_stage
-            if context.setup.members_return:
-                empty = [stage for stage, speed in strength.items() if not speed]
-                replaces = wanted.preferred_stage in empty
-                is_needed = replaces or (wanted.preferred_stage < 0 and bool(empty))
-                if not is_needed and waiting.waited_for_stage(peer) < UNNOTICED_LOSS_S:
-                    continue
-                chooses |= replaces
+            if context.absence.defers_assignment(wanted.preferred_stage, strength, waiting.waited_for_stage(peer)):
+                continue
+            may_choose = not ticket or context.setup.layout.guests_choose_stage
+            chooses = may_choose or context.absence.grants_wish(wanted.preferred_stage, strength)
             if empty_stages:  # the run stands still without them, so wishes and spares come later
                 poor = {**poor, **dict.fromkeys(empty_stages, -math.inf)}
                 wanted = replace(wanted, preferred_stage=-1)
@@ -230,10 +218,7 @@ class _Draft:
             self.events.append(StageAssigned(wanted.name, stage, wanted.spare))
 
     def release(self) -> None:
-        """Remove members that want to leave, but not the last one of a stage, or with the run's corpus.
-
-        In a hosted run those go, too, and the others wait for them.
-        """
+        """Remove members that want to leave, but not the last one of a stage, or with the run's corpus."""
         for peer, generation in self._admission_queue.leaving.items():
             member = self.members.get(peer)
             if member is None or member.generation != generation:
@@ -242,7 +227,7 @@ class _Draft:
             others = [other for other in reports.workers() if other in self.members and other != peer]
             served = any(reports.stage_of(other) == member.stage for other in founders_among(self._context, others))
             is_replaced = served and any(reports.reports[other].data_ok for other in others)
-            if self._may_shrink if self._context.setup.members_return else is_replaced:
+            if self._context.absence.may_leave(len(self.members), is_replaced=is_replaced):
                 del self.members[peer]
 
     def release_saved(self) -> None:
@@ -261,7 +246,7 @@ class _Draft:
         waiting = self._admission_queue
         leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
         found = successor(self._context, self._member_reports.workers(), leaving)
-        if found is not None and not self._context.setup.members_return:
+        if found is not None and self._context.absence.keeps_last_replica:
             peer, leaver = found
             stage = self.members[leaver].stage
             del self.members[peer]

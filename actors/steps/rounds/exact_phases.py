@@ -72,7 +72,7 @@ class WorkPhase(BaseWorkPhase):
         progress = slot.planner.round
         if progress.begun >= progress.length or context.peers.stopping or progress.is_repeating or progress.is_full():
             return False
-        if self._switch_offs.going or awaits_save(context, slot.admission_queue, slot.member_reports):
+        if self._halts.awaited_leavers or awaits_save(context, slot.admission_queue, slot.member_reports):
             return False
         if context.outlasts_losses or not lets_leave(context, slot.admission_queue, slot.member_reports):
             return True
@@ -91,13 +91,13 @@ class WorkPhase(BaseWorkPhase):
         Where members return there is no time limit: they come back, and free their disks.
         """
         context = self._context
-        if context.setup.insists_on_checkpoints:
+        if context.absence.insists_on_checkpoints:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
         remaining_s = context.times.decided_at + self._save_limit_s() - context.now
         if self._checkpoint_saver.settled or remaining_s <= 0 or context.step <= context.setup.first_commit:
             return True
-        if context.setup.orders_checkpoints and not self._slot.member_reports.missing_stages():
+        if context.orders_checkpoints and not self._slot.member_reports.missing_stages():
             self._checkpoint_saver.order_if_interrupted(self._slot.member_reports.workers())
             remaining_s = min(remaining_s, context.setup.heartbeat_s)
         context.timeouts.after(context.now, ("saving",), remaining_s, "")

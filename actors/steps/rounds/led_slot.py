@@ -294,8 +294,8 @@ class LedSlot:
 
     @property
     def is_spent(self) -> bool:
-        """Whether work on this step would be lost with a member. Nobody waits for the end of a hosted run's pause."""
-        if self.paused is not None and self.context.setup.members_return:
+        """Whether work on this step would be lost with a member."""
+        if self.paused is not None and self.context.absence.drops_paused_work:
             return False
         return self.planner.planned or bool(self.member_reports.counted.ever_counted)
 

@@ -30,6 +30,7 @@ from actors.steps.recovery.rollback import (
 from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.averages import AveragingOutcome
 from actors.steps.rounds.led_slot import LedSlot, PauseReason
+from actors.steps.rounds.slot_halts import slot_halts
 from actors.steps.shared.checkpoint_rules import beats_kept
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among, is_contributor
@@ -182,7 +183,7 @@ class BaseWorkPhase(Phase, ABC):
         """When this leader began to wait for the checkpoint of the commit that it has validated."""
         self._saving_since = math.inf
         """When this leader began to wait for the checkpoint of `before_retry`."""
-        self._switch_offs = SwitchOffs(slot, saver)
+        self._halts = slot_halts(slot, saver)
         self._ordered_rollback = OrderedRollback(slot.context)
 
     def enter(self) -> LeaderPhase:
@@ -205,11 +206,11 @@ class BaseWorkPhase(Phase, ABC):
             return self.name
         if slot.halts:
             return self._halt()
-        if self._switch_offs.saves_first():
+        if self._halts.saves_first():
             return self.name
         if slot.propose_view_change(averaging=False):
             return LeaderPhase.VOTE
-        if self._switch_offs.halts():
+        if self._halts.halts():
             return self.name
         if slot.saves_for_leaver:
             slot.saving_ends_by = min(slot.saving_ends_by, context.now + self._save_limit_s())
@@ -279,7 +280,7 @@ class BaseWorkPhase(Phase, ABC):
         message = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
         for peer in sorted(context.peers.stopping & context.peers.reachable):
             context.send(peer, message)
-        if context.setup.orders_checkpoints and not reports.missing_stages():
+        if context.orders_checkpoints and not reports.missing_stages():
             self._checkpoint_saver.order_if_interrupted(reports.workers())
         return self.name
 
@@ -366,7 +367,10 @@ class BaseWorkPhase(Phase, ABC):
         saver = self._checkpoint_saver
         if setup.checkpoint.is_on_nodes:
             saver.order_if_interrupted(self._slot.member_reports.workers())
-        is_over = saver.order(self._slot.member_reports.workers()) if setup.insists_on_checkpoints else saver.settled
+        if context.absence.insists_on_checkpoints:
+            is_over = saver.order(self._slot.member_reports.workers())
+        else:
+            is_over = saver.settled
         if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
         context.timeouts.done(context.now, ("done",), DONE_DEPTH)
@@ -421,67 +425,6 @@ class BaseWorkPhase(Phase, ABC):
         if timer == "changes":
             self._slot.review_exclusions()
         return self.consider()
-
-
-# The leader's side of `GoingAway`: no new step begins while a member that switches off is still in the view.
-
-
-# The longest waits for a checkpoint before a member goes, and for all of its going. They ignore the size, since a
-# shutdown kills after 90 s, and the snapshot that keeps the steps has to begin before that.
-CHECKPOINT_S = 45.0
-HALT_S = 120.0
-
-
-class SwitchOffs:
-    """Pauses one slot of a club's run, so that no step begins while a member that switches off is in the view."""
-
-    def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
-        self._slot = slot
-        self._saver = saver
-        self._context = slot.context
-        self._since = math.inf
-
-    @property
-    def going(self) -> set[str]:
-        """The members that switch off, and are still here."""
-        context = self._context
-        if not context.setup.members_return:
-            return set()
-        return self._slot.admission_queue.leaving.keys() & context.view.peers & context.peers.reachable
-
-    def saves_first(self) -> bool:
-        """Pause for a checkpoint if a stage loses its last member, while an earlier one may return before it."""
-        context = self._context
-        reports = self._slot.member_reports
-        going = self.going
-        if not (going and context.setup.checkpoint_interval) or reports.missing_stages():
-            return False
-        served_stages = {reports.stage_of(peer) for peer in reports.workers() if peer not in going}
-        assigned_stages = {stages[-1] for peer, stages in context.decision.assignments.items() if peer not in going}
-        if assigned_stages <= served_stages or context.step <= context.setup.first_commit or self._saver.settled:
-            return False
-        if waits := self._pauses(CHECKPOINT_S):
-            self._saver.order(reports.workers())
-        return waits
-
-    def halts(self) -> bool:
-        """Pause, and tell those who keep their vote that they can go."""
-        if halts := bool(self.going) and self._pauses(HALT_S):
-            for peer in sorted(self.going):
-                self._context.send(peer, Halted(self._context.decision.slot))
-        return halts
-
-    def _pauses(self, longest_s: float) -> bool:
-        """Pause the slot and return True, unless work has begun or the wait has already lasted `longest_s`."""
-        context = self._context
-        if self._slot.is_spent:
-            return False
-        self._since = min(self._since, context.now)
-        if context.now >= self._since + longest_s:
-            return False
-        self._slot.pause(PauseReason.SWITCHING_OFF, silent=True)
-        context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
-        return True
 
 
 # The replicas of each stage average; when all are ready, the commit is proposed.

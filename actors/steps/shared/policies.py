@@ -81,6 +81,8 @@ class RecoveryRules:
     """Whether snapshots are so frequent that a rollback prefers them, and that one with wrong parameters must go."""
     waits_for_founders: bool = False
     """Whether the wait for a lost stage grows with the work that a rollback would lose."""
+    waits_for_sites: bool = True
+    """Whether a lost stage is awaited for as long as the site that has served it; see `Site.is_awaited`."""
     waits_for_slow_writers: bool = False
     """Whether a checkpoint gets more time for as long as its parts keep arriving."""
     moves_only_contributors: bool = False

@@ -133,8 +133,8 @@ class StepSetup(StepSections):
     """The site or delegate in this participant's certificate; empty for none."""
     ticket: str = ""
     """The ticket with which this participant has come; empty for none."""
-    members_return: bool = False
-    """Whether members switch off for hours, and come back with their stages, votes and disks."""
+    hosted: bool = False
+    """See `MeshConfig.hosted`. Only extensions read it, to decide whether they attach."""
     host_may_stop: bool = False
     """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
     sites_return: bool = field(default=False, kw_only=True)
@@ -208,21 +208,6 @@ class StepSetup(StepSections):
     def grace_s(self) -> float:
         """The least time by which a contributor may be behind the others when a flowing round ends."""
         return self.min_timeout_s / 4
-
-    @property
-    def awaits_stages(self) -> bool:
-        """Whether a lost stage probably comes back with its newest commit. Holders have rules of their own."""
-        return self.members_return or (self.sites_return and not self.layout.has_holders)
-
-    @property
-    def insists_on_checkpoints(self) -> bool:
-        """Whether a checkpoint that is due is ordered until it exists. Writers that are away will come back."""
-        return self.members_return and self.checkpoint_interval > 0
-
-    @property
-    def orders_checkpoints(self) -> bool:
-        """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
-        return self.members_return or self.checkpoint.is_on_nodes
 
     @property
     def rounds(self) -> Rounds:

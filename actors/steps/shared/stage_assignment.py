@@ -246,8 +246,7 @@ def serving(context: StepContext) -> dict[str, int]:
     """Peer -> stage, of voters and of reachable participants that do not vote yet; without spares."""
     spares = set(context.decision.spares)
     found = {member.peer_id: member.stage for member in context.view.members if member.peer_id not in spares}
-    if context.setup.members_return:  # members that are switched off may keep their votes
-        found = {peer: stage for peer, stage in found.items() if peer in context.peers.reachable}
+    found = context.absence.serving_members(found)
     for peer in sorted(set(pending(context)) - spares):
         found[peer] = context.decision.assignments[peer][-1]
     return found

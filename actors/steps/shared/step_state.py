@@ -21,6 +21,7 @@ from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNu
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
+from actors.steps.shared.absence_policy import AbsencePolicy
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.effects import Effect, Failed, Notify, Offload, Send
 from actors.steps.shared.endpoints import Endpoint
@@ -360,8 +361,9 @@ class StepContext:
     trust: TrustPolicy = field(default_factory=TrustPolicy, kw_only=True)
     checks: CheckFindings = field(default_factory=CheckFindings, kw_only=True)
     mesh: MeshPolicy = field(default_factory=MeshPolicy, kw_only=True)
+    absence: AbsencePolicy = field(default_factory=AbsencePolicy, kw_only=True)
     recovery: RecoveryRules = field(default_factory=RecoveryRules, kw_only=True)
-    """Extensions may replace these four when they are built; see `policies.py`."""
+    """Extensions may replace these policies when they are built; see `policies.py`."""
     paths: TensorPaths = field(default_factory=TensorPaths, kw_only=True)
     offloads: Offloads = field(default_factory=Offloads, kw_only=True)
     history: History = field(default=lambda slot: ())
@@ -382,6 +384,16 @@ class StepContext:
     def is_trusted(self) -> bool:
         """Whether the members take each other's word, and no voter is expected to lie."""
         return self.trust.takes_word and not self.setup.liars
+
+    @property
+    def awaits_stages(self) -> bool:
+        """Whether a lost stage probably comes back with its newest commit."""
+        return self.absence.awaits_lost_stages or (self.setup.sites_return and self.recovery.waits_for_sites)
+
+    @property
+    def orders_checkpoints(self) -> bool:
+        """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
+        return self.absence.orders_checkpoints_anew or self.setup.checkpoint.is_on_nodes
 
     @property
     def cuts_orders(self) -> bool:

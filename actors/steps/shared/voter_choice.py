@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter, choose_committee
+from actors.steps.consensus.committed_view import Voter, choose_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.migrations.committees import is_proposal_without_committee, lacks_committee
@@ -18,19 +18,6 @@ def new_member(context: StepContext, peer: str, join: AdmissionRequest) -> Voter
 
 def _since(context: StepContext) -> int:
     return context.view.number + 1 if context.view.committee and context.view.number > 0 else 0
-
-
-def fewest_voters(context: StepContext) -> int:
-    """Return how many members keep their votes through the night, in a run whose members return.
-
-    Three do at least, so that the run depends on no single disk. In a small run, any majority of the members must be
-    able to go on, whoever has switched off last. Only an even number of them can then spare a vote.
-    """
-    assigned = context.decision.assignments.keys()
-    if len(assigned) > context.setup.committee_size:
-        return FEWEST_VOTERS
-    members = len(context.view.peers | (assigned & context.peers.reachable))
-    return max(FEWEST_VOTERS, members if members % 2 else members - 1)
 
 
 def with_voters(context: StepContext, draft: Decision) -> Decision:

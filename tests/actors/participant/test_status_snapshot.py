@@ -18,6 +18,7 @@ from actors.participant.status_snapshot import describe_run
 from actors.run_events.participant import ProcessorWait
 from actors.run_events.run_end import RunFailed
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.shared.absence_policy import AbsencePolicy
 from actors.steps.shared.known_copies import KnownCopies
 from actors.transport.wire.values import LinkInfo, LinkState
 from sharding.plan.partition import partition
@@ -80,7 +81,8 @@ class Context:
         contributors=frozenset(),
         tickets={},
     )
-    setup = SimpleNamespace(members_return=False, steering=None)
+    setup = SimpleNamespace(steering=None)
+    absence = AbsencePolicy()
     peers = SimpleNamespace(reachable=())
     checks = SimpleNamespace(disputes={})
     saved = SimpleNamespace(copies=KnownCopies())

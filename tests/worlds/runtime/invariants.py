@@ -618,7 +618,7 @@ class LivenessChecks:
         now = self._now()
         voters = len(context.view.members)
         is_small = len(context.decision.assignments) <= context.setup.committee_size
-        if context.setup.members_return and (voters <= FEWEST_VOTERS or (is_small and voters % 2)):  # they keep votes
+        if context.setup.hosted and (voters <= FEWEST_VOTERS or (is_small and voters % 2)):  # they keep votes
             self._kept_votes_at = now
             return
         if now - self._kept_votes_at < NEXT_DECISION_S:

@@ -41,7 +41,7 @@ class FlowingRounds(RoundKind):
     @property
     def applies(self) -> bool:
         context = self._context
-        if not context.setup.trains or context.setup.members_return:
+        if not context.setup.trains or context.setup.hosted:
             return False
         return context.step >= 0 and context.is_local(context.step)
 

@@ -18,7 +18,7 @@ REPORTS = {"a": report_of(58, snapshots=(40, 50, 58)), "c": report_of(-1, snapsh
 def paused(holders="abd", **setup):
     """At step 58, b and d are away, and c is back with its snapshot of step 40."""
     decision = decision_of(LABS, step=58, holders=tuple(holders))
-    context = context_of(decision, members_return=True, awaits_disks=True, **setup)
+    context = context_of(decision, hosted=True, awaits_disks=True, **setup)
     context.peers.reachable = {"a", "c"}
     return context, waiting_of(context)
 

@@ -187,7 +187,7 @@ def test_a_leader_that_the_next_leader_lets_go_proposes_nothing_more() -> None:
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_member_that_switches_off_waits_for_its_snapshot_but_not_for_ever(is_written: bool) -> None:
-    desk = leaving(up="", members_return=True, host_may_stop=True)
+    desk = leaving(up="", hosted=True, host_may_stop=True)
     assert not gone(desk.begun + desk.wait(SNAPSHOT_S / 2))
     if is_written:
         desk.give(events.SnapshotsListed(frozenset({(0, 3)})))
