@@ -126,7 +126,7 @@ class ServingDriver:
             held.applying is not None or held.loading or held.restoring,
             context.finished or self._parts.log.ended_at is not None,
             tuple(one.version for one in others if one.is_loaded),
-            frozenset(peer for peer in context.decision.spares if context.is_holder(peer)),
+            frozenset(peer for peer in context.decision.spares if context.custody.extra_compute_s(peer)),
         )
         if published is not None:
             loaded = published.version if published.is_loaded else -1

@@ -9,7 +9,7 @@ from dataclasses import replace
 from actors.interface.status import MeshStatus
 from actors.participant.extension import ParticipantExtension, ParticipantParts
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.steps.open_run.trust.roles import is_contributor_ticket
 
 
 class OpenRunMember(ParticipantExtension):

@@ -239,8 +239,8 @@ def _members(
         member = _describe(runtime, core, record, stages[record.stage])
         if recorded and record.peer_id in contributors:  # its gossip is only its own word
             member = replace(member, tokens_per_s=recorded.get(record.name, 0.0))
-        if layout.has_holders and protocol is not None and protocol.context.is_holder(record.peer_id):
-            member = replace(member, is_holder=True)
+        if protocol is not None and (role := protocol.context.placement.role_of(record.peer_id)):
+            member = replace(member, is_holder=bool(role))
         members.append(member)
     return tuple(members)
 

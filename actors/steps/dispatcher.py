@@ -33,7 +33,6 @@ from actors.steps.sender_rules import Rule, all_rules
 from actors.steps.shared import events
 from actors.steps.shared.effects import SuspectPeer
 from actors.steps.shared.events import Event
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import Hooks
 from actors.steps.shared.parameter_hashes import awaits_hash
 from actors.steps.shared.part import Part
@@ -304,7 +303,7 @@ class Dispatcher:
         if not context.setup.trains and isinstance(message, StepMessage | Plan | StartAveraging):
             context.ignore("work in a run that does not train")
             return False
-        if isinstance(message, FOUNDERS_ONLY) and is_contributor(context, peer):
+        if isinstance(message, FOUNDERS_ONLY) and not context.trust.has_say(peer):
             context.ignore("a contributor's word about checkpoints or settings")
             return False
         match message:

@@ -14,10 +14,8 @@ TRANSLATORS = {"actors.interface.spec": {"serve.only"}, "orchestrator.config.run
 """These two say in the core's own word what a setting means: `trains`."""
 HOLDERS = {
     *("actors.shards.memory_fit", "actors.shards.storage.state_saver", "sharding.config", "sharding.engine.engine"),
-    *("actors.steps.member.acceptor", "actors.steps.recovery.local_snapshots", "actors.steps.recovery.view_change"),
-    *("actors.steps.shared.setup", "actors.steps.shared.step_state", "orchestrator.config.checks"),
+    *("actors.steps.shared.setup", "orchestrator.config.checks"),
     *("orchestrator.run.cluster.shard_resources", "orchestrator.run.participants.launcher"),
-    "actors.participant.status_snapshot",
 }
 """The core starts, sizes and seats holders. What else differs in a run with them is a `RecoveryRules`."""
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from actors.run_events.checks import PartDisputed, RoundDisputed, WorkDisputed
 from actors.steps.checks.messages import Dispute
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
 from actors.steps.shared.step_state import StepContext
@@ -95,7 +94,7 @@ class Disputes(Part):
     def disputed(self, sender: str, message: Dispute) -> None:
         """Take a founder's dispute. Of a contributor's, only the names count that others have given, too."""
         context = self._context
-        if not is_contributor(context, sender):
+        if not context.trust.needs_second_witness(sender):
             self._tell_owner(sender, message)
         elif message.peer != sender and self._hear(sender, message.peer):
             others = tuple(other for other in message.others[:MAX_NAMED] if self._hear_of_twin(sender, other))

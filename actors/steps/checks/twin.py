@@ -23,7 +23,6 @@ from actors.steps.shared.arrays import tensors_digest
 from actors.steps.shared.effects import ReadTokens, Recompute, ReleaseTensors
 from actors.steps.shared.endpoints import has_handle
 from actors.steps.shared.events import Recomputed
-from actors.steps.shared.founders import HOLDER_TIMEOUTS, is_kept_free
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
 from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
@@ -124,7 +123,7 @@ class Twin(Part):
         tasks = list(self._tasks.values())
         kept = sum(array.nbytes for one in tasks for kind in one.payloads for array in one.tensors(kind))
         is_busy = kept > MAX_BYTES or sum(one.order.witness == order.witness for one in tasks) >= MAX_OPEN
-        is_busy |= is_kept_free(context, context.me.peer_id, context.me.stage)
+        is_busy |= not context.custody.takes_checks(context.me.peer_id, is_disputed=True)
         task = self._tasks[key] = _Task(order)
         others = [peer for peer in order.neighbours if peer != order.witness]
         if order.stage == 0:  # its origin may be the witness, or the member itself
@@ -195,9 +194,7 @@ class Twin(Part):
             self._answer(task)
             return
         task.is_overdue = True
-        seconds = context.timeouts.timeout("hop", 2)
-        if context.is_holder(context.me.peer_id):
-            seconds += HOLDER_TIMEOUTS * context.setup.min_timeout_s
+        seconds = context.timeouts.timeout("hop", 2) + context.custody.extra_compute_s(context.me.peer_id)
         context.timeouts.after(context.now, ("twin", key), seconds, "")
         self._compute_if_complete(task)
 
@@ -218,8 +215,8 @@ class Twin(Part):
         if len(task.answers) < forward + backward or not all(self._fits(task, *one) for one in task.answers.items()):
             self._answer(task, other_inputs=True)
             return
-        if context.is_holder(context.me.peer_id) and any(other.request for other in self._tasks.values()):
-            self._answer(task)  # a queue of passes on a CPU would keep it from applying the next average
+        if not context.custody.queues_checks() and any(other.request for other in self._tasks.values()):
+            self._answer(task)
             return
         common = not any(one.inner_steps for one in task.answers.values())
         if common and order.is_routine and self._inner_steps():

@@ -29,7 +29,6 @@ from actors.steps.rounds.kind import RoundKinds
 from actors.steps.rounds.work import PassWatch
 from actors.steps.shared.endpoints import has_handle
 from actors.steps.shared.events import Computed
-from actors.steps.shared.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.shard_jobs import JobKind, Payload, Purpose, Tensors
@@ -305,11 +304,10 @@ class Witness(Part, PassWatch):
         left_out.update(context.faults.suspended & context.decision.contributors)
         if check.is_unsigned:  # a guest cannot pull the tensors
             left_out.update(context.decision.tickets.values())
-        holders = holders_of(context, check.stage)
-        if not check.disagreeing:  # a CPU has time only for disputes
-            left_out.update(holders)
-        left_out.update(peer for peer in holders if is_kept_free(context, peer, check.stage))
-        able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
+        replicas = [
+            member.peer_id for member in context.view.replicas(check.stage) if member.peer_id in peers.reachable
+        ]
+        able = [peer for peer in replicas if context.custody.takes_checks(peer, is_disputed=bool(check.disagreeing))]
 
         contributors = context.decision.contributors
         needs_founder = bool(check.disagreeing) and contributors.issuperset(check.disagreeing)
@@ -317,11 +315,17 @@ class Witness(Part, PassWatch):
             # One contributor's word against a founder's card is not worth minutes of a holder's processor.
             needs_founder = context.trust.is_corroborated(check.disagreeing)
 
-        def rank(peer: str) -> tuple[bool, bool, bool, bool, bytes]:
+        def rank(peer: str) -> tuple[bool, float, bool, bool, bytes]:
             is_doubtful = peer in self._silent or peer not in context.plan.workers
             is_unlinked = peer in peers.presumed  # a new link costs a handshake
             cannot_decide = needs_founder and peer in contributors
-            return cannot_decide, peer in holders, is_doubtful, is_unlinked, digest((check.seed, peer))
+            return (
+                cannot_decide,
+                context.custody.extra_compute_s(peer),
+                is_doubtful,
+                is_unlinked,
+                digest((check.seed, peer)),
+            )
 
         twin = min(
             (peer for peer in able if peer not in left_out),
@@ -339,8 +343,7 @@ class Witness(Part, PassWatch):
                 check.asked.append(twin)
                 context.send(twin, CheckRequest(context.step_id, order))
                 seconds = context.setup.min_timeout_s + context.timeouts.timeout("hop", 2)
-                if twin in holders:
-                    seconds += HOLDER_TIMEOUTS * context.setup.min_timeout_s
+                seconds += context.custody.extra_compute_s(twin)
                 context.timeouts.after(context.now, ("check", check.seed), seconds, "")
                 return
         self._end(check, is_disputed=bool(check.disagreeing))
@@ -372,7 +375,7 @@ class Witness(Part, PassWatch):
             self._confirmed[checked] += 1
             self._slips[checked] = max(0.0, self._slips.get(checked, 0.0) - FORGIVEN)
             self._disputes.agreed(checked)
-            if context.is_holder(peer):
+            if context.custody.overrules_others(peer):
                 until = context.step + OVERRULED_ROUNDS * context.setup.averaging.interval
                 self._overruled |= dict.fromkeys(check.disagreeing, until)
                 self._doubted |= dict.fromkeys(check.disagreeing, until)

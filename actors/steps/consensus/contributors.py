@@ -15,11 +15,6 @@ SITE = "site-"
 _MACHINE = re.compile(r"(door[0-9]*)_(.+)-([0-9]{1,9})-([0-9a-f]{4})")
 
 
-def is_contributor_ticket(ticket: str, group: str) -> bool:
-    """Whether a participant of an open run with this ticket and this group in its certificate is a contributor."""
-    return bool(ticket) and not group.startswith(SITE)
-
-
 def contributors_of(
     reserved: tuple[int, ...], tickets: Mapping[str, str], groups: Iterable[tuple[str, str]]
 ) -> frozenset[str]:

@@ -139,7 +139,7 @@ class RouteTable:
     """How far a flowing round has got. Its rows may be of two steps."""
 
 
-def has_holders(row: tuple[int, ...], stages: int) -> bool:
+def is_rerouted(row: tuple[int, ...], stages: int) -> bool:
     """Whether a row of a `RouteTable` is that of a repeat on another route."""
     return len(row) == ORIGIN + 1 + 2 * stages
 

@@ -15,7 +15,6 @@ from actors.steps.recovery.checkpoint_messages import Stopping, StoreAccess
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared.checkpoint_rules import has_store, is_guest, writers
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.part import on_timer
 from actors.steps.shared.step_state import StepContext
 
@@ -92,7 +91,7 @@ class SparseReport(SelfReport):
         context = self._context
         is_sealed = self._context.setup.checkpoint.is_sealed
         own = has_store(context, context.me.peer_id)
-        if is_contributor(context, context.me.peer_id):
+        if not context.trust.may_use_store(context.me.peer_id):
             return None
         if not (is_large(context) and (own or is_sealed or context.saved.newest_checkpoint[1] >= 0)):
             return None

@@ -331,9 +331,7 @@ class ProposalCheck:
             return "it changes the last commit"
         asked = {peer for peer, request in waiting.stage_requests.items() if request.spare}
         asked |= {peer for peer, join in waiting.joiners.items() if join.report.spare}
-        if known.view_number == 0 and self._context.setup.layout.has_holders:  # each founder knows only its own role
-            me = self._context.me.peer_id
-            asked |= {peer for peer in known.view.peers if peer != me or self._context.process.spare}
+        asked |= self._context.placement.unasked_spares()
         if len(set(decision.spares)) < len(decision.spares):
             return "it names a spare twice"
         return "" if set(decision.spares) - set(known.spares) <= asked else "a participant has not asked to be a spare"

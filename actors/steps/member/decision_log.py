@@ -23,7 +23,6 @@ from actors.steps.member.tie_break import TieBreak
 from actors.steps.rounds.commit_proposal import with_own_part
 from actors.steps.shared.checkpoint_rules import has_store, is_guest
 from actors.steps.shared.effects import Committed, DecisionTaken, Finished, ServeStage
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
@@ -344,7 +343,7 @@ class DecisionCheck:
         slot = int(wanted.partition(":")[0])
         if message.abridged and shown[0].slot > slot:
             context.send(peer, DecisionRequest(slot - 1, view_number=-1))
-        if is_contributor(context, peer):
+        if not context.trust.vouches_for_decisions(peer):
             context.ignore("a decision that only a contributor vouches for")
         elif not message.continues and message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
             self._heard[context.peers.holder(peer)] = message  # the peer may have missed or forgotten a change of view
@@ -361,7 +360,7 @@ class DecisionCheck:
     def _agreed(self, peer: str, message: Decided) -> bool:
         """Whether another participant confirms a decision whose view is not known here."""
         context = self._context
-        if is_contributor(context, peer):
+        if not context.trust.vouches_for_decisions(peer):
             context.ignore("a decision that only a contributor vouches for")
             return False
         holder = self._context.peers.holder(peer)

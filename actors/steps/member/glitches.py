@@ -21,7 +21,7 @@ from actors.steps.pipeline.messages import Glitched, NotFiniteReceived, SpoiltMi
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.shared.events import Computed
 from actors.steps.shared.faults import MAX_STRIKES, Fault
-from actors.steps.shared.founders import founders_among, is_contributor
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
 from actors.steps.shared.shard_jobs import Purpose
@@ -49,7 +49,7 @@ def _enter_glitch(context: StepContext, peer: str) -> None:
 
     Unlike other faults, every voter enters these: they also suspend founders, whose entries no commit carries.
     """
-    rounds = context.faults.enter(peer, Fault.NOT_FINITE, is_founder=not is_contributor(context, peer))
+    rounds = context.faults.enter(peer, Fault.NOT_FINITE, is_founder=context.trust.is_suspended_briefly(peer))
     if rounds and context.me.peer_id in (peer, context.leader.peer_id):
         context.notify(MemberSuspended(context.step, context.named(peer), rounds))
 
@@ -138,13 +138,14 @@ class Glitches(Part):
             return
         if self._tells_user(sender) and not message.error:
             context.notify(MemberGlitched(context.step, context.named(sender)))
-        if not is_contributor(context, sender):
+        shows_divergence = context.trust.shows_divergence(sender)
+        if shows_divergence:
             self._failures.setdefault(member.stage, Counter())[sender] += 1
             self._errors[member.stage] = message.error
-        if not message.error and (sender == context.me.peer_id or not is_contributor(context, sender)):
+        if not message.error and (sender == context.me.peer_id or shows_divergence):
             context.faults.traces_values = True
         if not self._blames_samples(member, message.microbatch):
-            if not message.error or is_contributor(context, sender):  # a founder's card is not to blame for that
+            if not message.error or context.trust.is_blamed_for_exceptions(sender):
                 _enter_glitch(context, sender)
             self._draw_consequences(member)
         if not context.failed:
@@ -153,7 +154,7 @@ class Glitches(Part):
     def _blames_samples(self, member: Voter, microbatch: SpoiltMicrobatch | None) -> bool:
         """Return whether the member's machine is not the cause. If a microbatch is, skip it or end the run."""
         context = self._context
-        if is_contributor(context, member.peer_id):
+        if not context.trust.shows_divergence(member.peer_id):
             return False
         if context.faults.skip is not None:
             return True
@@ -190,7 +191,7 @@ class Glitches(Part):
         """A member has dropped a microbatch. Nothing proves why, so most accusations count only in this round."""
         context = self._context
         accused = context.view.member(message.peer)
-        if accused is not None and is_contributor(context, sender):
+        if accused is not None and context.trust.needs_second_witness(sender):
             self._route_spoilt(sender, accused, message)
             return
         if accused is None or not self._may_accuse(sender, accused):
@@ -201,7 +202,7 @@ class Glitches(Part):
             return
         if self._tells_user(message.peer):
             context.notify(InputRefused(context.step, context.named(message.peer), context.name(sender)))
-        if self._outranks(sender, message.peer):
+        if context.trust.outranks(sender, message.peer):
             _enter_glitch(context, message.peer)
         self._draw_consequences(accused)
         if not context.failed:
@@ -223,16 +224,13 @@ class Glitches(Part):
     def _tells_user(self, culprit: str) -> bool:
         return self._context.me.peer_id in (culprit, self._context.leader.peer_id)
 
-    def _outranks(self, witness: str, accused: str) -> bool:
-        return is_contributor(self._context, accused) and not is_contributor(self._context, witness)
-
     def _may_accuse(self, witness: str, accused: Voter) -> bool:
         """A liar, or a card that decodes nothing correctly, must not have a whole stage excluded."""
         context = self._context
         member = context.view.member(witness)
         if member is None or abs(member.stage - accused.stage) != 1:
             return False
-        if self._outranks(witness, accused.peer_id):
+        if context.trust.outranks(witness, accused.peer_id):
             return True
         others = [peer for peer in self._strikes.keys() - {witness, accused.peer_id} if self._count(peer, witness)]
         most = 1 if context.view.tolerated else MAX_ACCUSED
@@ -287,7 +285,7 @@ class Glitches(Part):
     def _failing_founders(self, member: Voter) -> list[str]:
         """Return the founders of a member's stage that fail again and again; none while another could take over."""
         context = self._context
-        if is_contributor(context, member.peer_id):
+        if not context.trust.shows_divergence(member.peer_id):
             return []
         founders = self._founders_of(member.stage)
         failures = self._failures.get(member.stage, Counter())

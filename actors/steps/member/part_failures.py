@@ -20,7 +20,7 @@ from actors.steps.pipeline.messages import PartFailed
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.shared import events
 from actors.steps.shared.checkpoint_rules import is_guest
-from actors.steps.shared.founders import founders_among, is_contributor, trusts_tensors
+from actors.steps.shared.founders import founders_among, trusts_tensors
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_event, on_message
 from actors.steps.shared.shard_jobs import Job, Purpose
@@ -55,7 +55,7 @@ class PartFailures(Part):
         commit = context.step if context.held.commit < 0 else context.held.commit
         message = PartFailed(next(self._numbers), commit, place, event.failure, event.has_lost_state)
         context.notify(self._described(me, message))
-        if is_contributor(context, me) or (event.job is not None and not trusts_tensors(context)):
+        if not context.trust.has_say(me) or (event.job is not None and not trusts_tensors(context)):
             return
         for peer in founders_among(context, sorted(context.view.peers & context.peers.reachable | {me})):
             # A traceback names the folders of its machine, so it stays among the owner's participants.
@@ -72,7 +72,7 @@ class PartFailures(Part):
         """Count an exception, and end the run at the second one."""
         context = self._context
         member = context.view.member(sender)
-        if member is None or is_contributor(context, sender):
+        if member is None or not context.trust.has_say(sender):
             context.ignore("an exception at a participant that has no say")
             return
         described = self._described(sender, message)

@@ -18,7 +18,6 @@ from actors.steps.recovery.local_snapshots import loadable_snapshots
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared.checkpoint_rules import is_step_saved
 from actors.steps.shared.effects import Departed
-from actors.steps.shared.founders import holders_of, is_contributor
 from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
 
@@ -189,7 +188,7 @@ class SelfReport(Part):
         replicas = [one.peer_id for one in view.replicas(me.stage) if one.peer_id in here]
         others = [] if context.has_quorum else sorted(here)
         asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
-        return sorted({*voters}.union(*asked, here.intersection(holders_of(context, me.stage))))
+        return sorted({*voters}.union(*asked, context.custody.history_keepers(replicas)))
 
     @on_message(StoreAccess)
     def store_access(self, peer: str, message: StoreAccess) -> None:
@@ -227,7 +226,7 @@ class SelfReport(Part):
     @on_message(RequestDenied)
     def denied(self, peer: str, message: RequestDenied) -> None:
         """Report each reason once. This participant gives up if it can never get a stage, or is removed for good."""
-        if message.final and is_contributor(self._context, peer):
+        if message.final and not self._context.trust.has_say(peer):
             self._context.ignore("a final denial from a contributor")
             return
         if message.final:

@@ -12,7 +12,6 @@ from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared import effects, events
-from actors.steps.shared.founders import HOLDER_TIMEOUTS, is_trusted_source
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.parameter_hashes import note_hash, request_hash, request_missing_hash
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
@@ -127,9 +126,9 @@ class StageState(Part):
         context = self._context
         text = str(rest[-1])
         extended = f"the shards of {context.me.name} did not answer in the time that a CPU gets"
-        if timer != "fetch" and text != extended and context.is_holder(context.me.peer_id):
-            seconds = HOLDER_TIMEOUTS * context.setup.min_timeout_s  # a disputed pass may be ahead in their queue
-            context.timeouts.after(context.now, (timer, *rest[:-1]), seconds, extended)
+        extra_s = context.custody.extra_compute_s(context.me.peer_id)
+        if timer != "fetch" and text != extended and extra_s:
+            context.timeouts.after(context.now, (timer, *rest[:-1]), extra_s, extended)
             return
         if timer == "fetch" or not self._is_only_holder():
             context.timeouts.failed(timer)
@@ -148,8 +147,8 @@ class StageState(Part):
         replicas = [
             m.peer_id for m in context.view.replicas(context.me.stage) if m.peer_id in others & context.peers.reachable
         ]
-        if is_trusted_source(context, context.me.peer_id):
-            replicas = [peer for peer in replicas if is_trusted_source(context, peer)]
+        if context.custody.is_trusted_source(context.me.peer_id):
+            replicas = [peer for peer in replicas if context.custody.is_trusted_source(peer)]
         return own_commit >= context.step and replicas in ([], [context.me.peer_id])
 
     # Decisions

@@ -1,6 +1,7 @@
 """What a run needs if strangers contribute. `policy.py` attaches it.
 
 - `trust/` bounds what contributors say about themselves, and judges what they say about others.
+- `holders/` has the rules of a run in which spares on CPUs keep the open stages.
 - `flowing/` has rounds of asynchronous local SGD, in which nobody waits for a contributor.
 
 The record of faults is part of the core, since any run suspends a member whose values are not finite. Commits carry up

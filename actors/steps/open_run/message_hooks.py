@@ -6,12 +6,11 @@ from actors.steps.consensus.schema import Message
 from actors.steps.open_run.flowing import messages
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.sender_rules import Rule, indices_error
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.step_state import StepContext
 
 
 def _from_founder(context: StepContext, sender: str, message: object) -> str:
-    return "only founders say that" if is_contributor(context, sender) else ""
+    return "" if context.trust.has_say(sender) else "only founders say that"
 
 
 def _pass_log(context: StepContext, sender: str, message: messages.PassLog) -> str:

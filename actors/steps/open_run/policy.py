@@ -8,16 +8,18 @@ from dataclasses import replace
 from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.contributors import is_contributor_ticket
-from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.extension import Extension
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
+from actors.steps.open_run.holders.custody import HolderCustody
+from actors.steps.open_run.holders.placement import HolderPlacement
 from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.open_run.trust import judge, speeds, validations
 from actors.steps.open_run.trust import reports as figures
 from actors.steps.open_run.trust.judge import Reachability
 from actors.steps.open_run.trust.messages import LeftOut
+from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import OpenRunState
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.hooks import DecisionChange
@@ -33,14 +35,11 @@ FETCH_BYTES_PER_S = 4e6
 
 
 WITH_HOLDERS = RecoveryRules(
-    trusts_only_founders=True,  # each stage has one, so no stranger's word is needed
     fetches_newest_state=True,
     avoids_slow_transfers=True,  # the providers are on home links
     relies_on_snapshots=True,  # a holder writes one after each round
-    waits_for_founders=True,
-    waits_for_sites=False,  # the wait for founders takes its place
+    waits_for_sites=False,  # `HolderCustody.patience_s` takes its place
     waits_for_slow_writers=True,
-    moves_only_contributors=True,
     has_deep_pipeline=True,
 )
 
@@ -50,6 +49,8 @@ def open_run(context: StepContext) -> Extension:
     trust = context.trust = OpenRunTrust(context)
     if context.setup.layout.holders:
         context.recovery = WITH_HOLDERS
+        context.custody = custody = HolderCustody(context)
+        context.placement = HolderPlacement(context, custody)
     if not has_flowing_rounds(context.setup):
         return Extension(lambda core: (trust,))
     flowing = FlowingRounds(context)
@@ -103,17 +104,8 @@ class OpenRunTrust(OpenRunState, Part):
 
     # Whom the run relies on
 
-    def is_contributor(self, peer: str) -> bool:
-        """A participant's certificate says so until a decision has assigned it a stage."""
-        context = self._context
-        if peer == context.me.peer_id:
-            return is_contributor_ticket(context.setup.ticket, context.setup.group)
-        peers = context.peers
-        by_certificate = is_contributor_ticket(peers.tickets.get(peer, ""), peers.groups.get(peer, ""))
-        return peer in context.decision.contributors or (by_certificate and peer not in context.decision.assignments)
-
     def founders_among(self, peers: Iterable[str]) -> list[str]:
-        return [peer for peer in peers if not self.is_contributor(peer)]
+        return [peer for peer in peers if not is_contributor(self._context, peer)]
 
     def preferred_workers(self, workers: Iterable[str]) -> list[str]:
         return self.founders_among(workers)
@@ -133,7 +125,7 @@ class OpenRunTrust(OpenRunState, Part):
         """Give a founder that is back some time to fetch its stage. Contributors may say for ever that they have it."""
         context = self._context
         setup = context.setup
-        if setup.layout.has_holders:  # they have deadlines of their own
+        if setup.layout.holders:  # they have deadlines of their own
             return
         deadlines = context.times.fetch_ends_by
         assigned = context.decision.assignments
@@ -145,7 +137,62 @@ class OpenRunTrust(OpenRunState, Part):
             if (left := deadlines.setdefault(stage, context.now + limit_s) - context.now) > 0:
                 context.timeouts.after(context.now, ("lost",), min(left, setup.min_timeout_s), "")
 
+    def may_use_store(self, peer: str) -> bool:
+        """Checkpoints have the reserved stages, too."""
+        return not is_contributor(self._context, peer)
+
+    def may_restore_stage(self, peer: str) -> bool:
+        """A contributor could bring any weights."""
+        return not is_contributor(self._context, peer)
+
+    def is_overdue_source(self, peer: str, stage: int) -> bool:
+        """Without a deadline, a contributor could put off a rollback for ever by claiming to have the state."""
+        context = self._context
+        deadline = context.times.fetch_ends_by.get(stage)
+        return deadline is not None and context.now >= deadline and is_contributor(context, peer)
+
+    # What members say about the run
+
+    def has_say(self, peer: str) -> bool:
+        """Otherwise any stranger could end the run."""
+        return not is_contributor(self._context, peer)
+
+    def vouches_for_decisions(self, peer: str) -> bool:
+        """One person can be any number of contributors."""
+        return not is_contributor(self._context, peer)
+
+    def may_lie(self, peer: str) -> bool:
+        return is_contributor(self._context, peer)
+
+    def hidden_role(self, proposal: Decision, peer: str) -> str:
+        if is_contributor(self._context, peer) and peer not in proposal.contributors:
+            return f"it hides that peer {peer[:12]} is a contributor"
+        return ""
+
+    # What a member's own failures mean
+
+    def shows_divergence(self, peer: str) -> bool:
+        """Nothing is known about a contributor's hardware."""
+        return not is_contributor(self._context, peer)
+
+    def is_blamed_for_exceptions(self, peer: str) -> bool:
+        """A contributor's exception cannot end the run, so only a suspension keeps it from recurring."""
+        return is_contributor(self._context, peer)
+
+    def is_suspended_briefly(self, peer: str) -> bool:
+        return not is_contributor(self._context, peer)
+
     # What members say about each other
+
+    def counts_against(self, witness: str, subject: str) -> bool:
+        """A contributor cannot testify about a founder."""
+        return not is_contributor(self._context, witness) or is_contributor(self._context, subject)
+
+    def needs_second_witness(self, witness: str) -> bool:
+        return is_contributor(self._context, witness)
+
+    def outranks(self, witness: str, accused: str) -> bool:
+        return is_contributor(self._context, accused) and not is_contributor(self._context, witness)
 
     def is_heard(self, peer: str) -> bool:
         return judge.is_heard(self._context, peer)

@@ -9,7 +9,7 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import Attempt, PlanNumber
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.founders import founders_among, is_contributor
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.route_choice import disconnected, find_route, most_stranded
 from actors.steps.shared.step_state import StepContext
 
@@ -25,7 +25,7 @@ class MemberReports:
         self._context = context
         self.reports: dict[str, MemberReport] = {}
         self.counted = CountedMicrobatches(context.setup.stages, self.stage_of)
-        self.attempts = StageAttempts(lambda peer: not is_contributor(context, peer))
+        self.attempts = StageAttempts(lambda peer: not context.trust.may_lie(peer))
         self.resetting: dict[str, int] = {}
         """Workers that were told to discard what they counted -> number of that order."""
         self.resets = 0
@@ -413,11 +413,11 @@ class StageAttempts:
     """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too.
 
     Args:
-        is_founder: returns whether a member is believed about which attempt is the newest.
+        is_believed: returns whether a member is believed about which attempt is the newest.
     """
 
-    def __init__(self, is_founder: Callable[[str], bool] = lambda peer: True) -> None:
-        self._is_founder = is_founder
+    def __init__(self, is_believed: Callable[[str], bool] = lambda peer: True) -> None:
+        self._is_believed = is_believed
         self._reached: dict[str, Attempt] = {}
         """Member -> how far it has got at least."""
         self._running: dict[int, StageAverage] = {}
@@ -456,7 +456,7 @@ class StageAttempts:
     def taking_part(self, workers: Sequence[str]) -> list[str]:
         """Return the workers of a stage that are in its newest attempt; none unless a founder is among them."""
         orders = {peer: self._reached[peer].order for peer in workers if peer in self._reached}
-        newest = max((order for peer, order in orders.items() if self._is_founder(peer)), default=None)
+        newest = max((order for peer, order in orders.items() if self._is_believed(peer)), default=None)
         return [peer for peer, order in orders.items() if order == newest]
 
     def choose(

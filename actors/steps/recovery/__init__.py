@@ -23,8 +23,7 @@ A spare (`layout.spares`) takes part in averages, but trains only when no other 
 one replica's averaging traffic, because it must have each average at once.
 
 Unless `layout.rebalance=false`, the leader moves one replica at a time to the slowest stage, if that promises enough
-speed. A move respects the replica's memory and share. In a run with holders, the lab's GPUs move between open and
-reserved stages as contributors come and go. `rebalance.py` has the thresholds.
+speed. A move respects the replica's memory and share. `rebalance.py` has the thresholds.
 
 A stage is lost when none of its members has the commit or a snapshot of it. With holders, only founders count. Frozen
 or cut-off members are waited for until they are declared dead.

@@ -14,7 +14,6 @@ from actors.steps.consensus.membership_messages import (
     StateAttestation,
 )
 from actors.steps.shared.checkpoint_rules import is_guest, is_step_saved
-from actors.steps.shared.founders import counts_against
 from actors.steps.shared.step_state import StepContext
 
 JOIN_HEARTBEATS = 10
@@ -97,7 +96,7 @@ class AdmissionQueue:
                 self.leaving[sender] = message.generation
                 if message.is_urgent and self._context.setup.is_supervised and not is_guest(self._context, sender):
                     self.urgent[sender] = message
-            case StateAttestation() if not counts_against(self._context, sender, message.peer):
+            case StateAttestation() if not self._context.trust.counts_against(sender, message.peer):
                 self._context.ignore("a contributor's word about a founder's state")
                 return False
             case StateAttestation():

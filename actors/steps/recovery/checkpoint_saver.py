@@ -234,7 +234,7 @@ class CheckpointSaver(Part):
             context.notify(CheckpointNotWritten(context.step, why))
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
-            is_held = context.setup.spares_disks and context.setup.layout.holders_of(context.me.stage)
+            is_held = context.custody.spares_disks and context.setup.layout.holders_of(context.me.stage)
             self._due.moments = not is_held
 
     def save_now(self) -> None:

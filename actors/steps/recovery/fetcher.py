@@ -13,7 +13,6 @@ from functools import partial
 from actors.run_events.parameters import FetchOutrun, ParametersDiffer, StateFetched, TransferDamaged
 from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.recovery.chunk_fetch import (
-    MAX_PROVIDERS,
     AverageFetch,
     ChunkFetch,
     Chunking,
@@ -35,7 +34,6 @@ from actors.steps.recovery.weight_transfer import WeightFetcher
 from actors.steps.shared.arrays import Chunk, average_digest, chunk_size, is_checksum
 from actors.steps.shared.effects import ApplyUpdate, DeleteSnapshot, LoadState, StoreChunk
 from actors.steps.shared.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
-from actors.steps.shared.founders import counts_against, founders_among, is_contributor, is_trusted_source
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.parameter_hashes import note_hash
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
@@ -77,7 +75,7 @@ class StateFetcher(Part):
         self._asking = False
         self._asked = 0
         """The number of requests since the parameters were last complete."""
-        self._asked_only_holders = False
+        self._asked_only_keepers = False
         self._outrun = False
         """Whether the user was told that steps come faster than they are fetched."""
         self._bad: set[str] = set()
@@ -109,7 +107,7 @@ class StateFetcher(Part):
         context = self._context
         if self._here() or not context.held.built or self._busy is not None or self._asking or context.step < 0:
             return
-        if context.snapshot_to_replay is None:
+        if context.custody.snapshot_to_replay() is None:
             self._ask()
 
     def _here(self) -> bool:
@@ -121,15 +119,15 @@ class StateFetcher(Part):
         """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
         providers = self._able()
-        holders = [peer for peer in providers if context.is_holder(peer)]
-        # Only holders keep more than the newest average. All others would export their whole state in vain.
+        keepers = context.custody.history_keepers(providers)
+        # Only these keep more than the newest average. All others would export their whole state in vain.
         held = context.held.commit
         has_missed_several = 0 < held < context.step and held + context.setup.rounds.length(held) < context.step
-        self._asked_only_holders = bool(holders) and has_missed_several and not self._asked
-        if self._asked_only_holders:
-            providers = holders
+        self._asked_only_keepers = bool(keepers) and has_missed_several and not self._asked
+        if self._asked_only_keepers:
+            providers = keepers
         else:
-            providers = context.mesh.state_providers(providers, self._always_asked(providers), self._asked)
+            providers = context.mesh.state_providers(providers, context.custody.always_asked(providers), self._asked)
         if not providers:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return
@@ -142,18 +140,10 @@ class StateFetcher(Part):
         text = f"{context.me.name} asked {context.names(providers)} for commit {context.step} and got nothing"
         context.timeouts.after(context.now, ("catchup",), seconds, text)
         self._unconfirmed = {
-            peer: deque(maxlen=MAX_AHEAD) for peer in providers if not is_trusted_source(context, peer)
+            peer: deque(maxlen=MAX_AHEAD) for peer in providers if not context.custody.is_trusted_source(peer)
         }
         for peer in providers:
             context.send(peer, StateRequest(context.held.commit, self._oldest_useful()))
-
-    def _always_asked(self, able: Sequence[str]) -> list[str]:
-        """Return the founders whose hashes are believed: the holders, and others while there are only a few."""
-        context = self._context
-        if not context.setup.layout.holders_of(context.me.stage):
-            return []
-        founders = sorted(founders_among(context, able), key=lambda peer: not context.is_holder(peer))
-        return founders[: max(MAX_PROVIDERS, context.setup.layout.holders)]
 
     def _oldest_useful(self) -> int:
         """Return the commit whose state all should offer. Contributors can help only with the one that holders have."""
@@ -167,10 +157,10 @@ class StateFetcher(Part):
         context = self._context
         replicas = [member.peer_id for member in context.view.replicas(context.me.stage)]
         able = [peer for peer in replicas if peer in context.peers.reachable and peer != context.me.peer_id]
-        trusted = [peer for peer in able if is_trusted_source(context, peer)]
+        trusted = [peer for peer in able if context.custody.is_trusted_source(peer)]
         chosen = [peer for peer in trusted if peer not in self._bad] or trusted
-        if chosen and is_contributor(context, context.me.peer_id):
-            return chosen + [peer for peer in able if not is_trusted_source(context, peer) and peer not in self._bad]
+        if chosen:
+            chosen += [peer for peer in context.custody.chunk_helpers(able) if peer not in self._bad]
         return chosen
 
     @on_timer("catchup")
@@ -203,7 +193,7 @@ class StateFetcher(Part):
         if not needed or not fits or peer not in self._able():
             context.ignore("an offer that is not needed, or does not fit")
             return
-        if not is_trusted_source(context, peer):
+        if not context.custody.is_trusted_source(peer):
             self._offer_of_contributor(peer, offer)
             return
         leads_on = offer.part is TransferKind.AVERAGE and 0 <= context.held.commit == offer.commit - offer.length
@@ -249,7 +239,7 @@ class StateFetcher(Part):
             fetch = ChunkFetch(offer, chunking, self._context.now)
             self._transfers.begin_state(fetch)
             self._join_in(fetch, peer, offer)
-            if self._asked_only_holders:  # it needs a state after all, with which others can help
+            if self._asked_only_keepers:  # it needs a state after all, with which others can help
                 self._ask()
             for other in others:  # they offered an earlier commit, and will hold this one in a moment
                 self._context.send(other, StateRequest(-1, offer.commit))
@@ -277,7 +267,7 @@ class StateFetcher(Part):
         if (fetch := self._transfers.find(message.part, message.commit)) is not None:
             fetch.without(peer)
         is_cut_off = fetch is not None and fetch is self._transfers.state and not fetch.providers
-        if not self._transfers.provided or (is_cut_off and self._context.setup.spares_disks):
+        if not self._transfers.provided or (is_cut_off and self._context.custody.spares_disks):
             self._restart()
         self._next()
 
@@ -488,7 +478,9 @@ class StateFetcher(Part):
         context = self._context
         mine = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
         to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id
-        to_be_believed &= counts_against(context, peer, context.me.peer_id) and is_trusted_source(context, peer)
+        to_be_believed &= context.trust.counts_against(peer, context.me.peer_id) and context.custody.is_trusted_source(
+            peer
+        )
         if not mine or not to_be_believed or self._busy is not None:
             context.ignore("an unfounded mismatch")
             return False

@@ -16,7 +16,6 @@ from actors.steps.shared.effects import (
     SaveSnapshot,
 )
 from actors.steps.shared.events import CheckpointUnusable, CopiesChanged, KeysNotGiven, SnapshotsListed, StateRestored
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.parameter_hashes import note_hash
 from actors.steps.shared.part import Part, on_event, on_timer
@@ -167,7 +166,7 @@ class LocalSnapshots(Part):
         """Return the average that may be stored in the place of the state."""
         context = self._context
         last = context.held.applied
-        if not context.setup.spares_disks or last is None or isinstance(last.average, KeptGradient):
+        if not context.custody.spares_disks or last is None or isinstance(last.average, KeptGradient):
             return None
         step = last.commit - last.length
         if context.setup.codec_steps.prepares(step) or last.load_signs:  # the average alone does not give the state
@@ -177,17 +176,8 @@ class LocalSnapshots(Part):
         return AppliedRound((context.timeline_of(step), step), chunks, exact.length, last.replicas, last.codec_learns)
 
     def _interval(self) -> int:
-        """Return the steps between two snapshots; 0 for none.
-
-        Holders write one in every round, and only the newest few are kept. The other founders keep pace, because a
-        return to snapshots needs the same commit of every stage.
-        """
-        context = self._context
-        every = context.setup.snapshot_interval
-        me = context.me.peer_id
-        if not context.setup.layout.has_holders or is_contributor(context, me):
-            return every
-        return 1 if every or context.is_holder(me) else 0
+        """Return the steps between two snapshots; 0 for none."""
+        return self._context.custody.snapshot_interval(self._context.setup.snapshot_interval)
 
     def parameters_missing(self) -> None:
         """Restore them, if the shards can take them now."""
@@ -211,7 +201,7 @@ class LocalSnapshots(Part):
             self._loads_initial = True
             context.out.append(LoadInitialState())
             await_load(context)
-        elif (earlier := context.snapshot_to_replay) is not None:
+        elif (earlier := context.custody.snapshot_to_replay()) is not None:
             self._earlier = earlier
             self._load(earlier)
         else:
@@ -231,7 +221,7 @@ class LocalSnapshots(Part):
     def _load(self, commit: int) -> None:
         context = self._context
         context.out.append(LoadSnapshot(context.timeline_of(commit), commit))
-        await_load(context, context.setup.replay_s)
+        await_load(context, context.replay_s)
 
     def _may_fetch(self, source: tuple[int, int]) -> bool:
         """Whether a checkpoint is not known to be damaged, and the pause after a failure of the store is over."""

@@ -10,7 +10,6 @@ from actors.run_events.planning import RollbackProposed
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, MemberReport
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.recovery.rebalance import patience_s
 from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback, replaces_stages
 from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, has_takers, lost_stages, snapshot_rollback
 from actors.steps.shared.checkpoint_rules import others_have_store
@@ -117,7 +116,7 @@ class LostStageWatch:
         """Return when the wait for a lost stage ends. A later loss of another stage does not make it begin again."""
         context = self._context
         lost_at = min(self._since, context.times.stage_lost_at.get(stage, math.inf))
-        return lost_at + (patience_s(context, stage) if context.recovery.waits_for_founders else self._patience_s())
+        return lost_at + context.custody.patience_s(stage, self._patience_s())
 
     def _has_had_checkpoint(self) -> bool:
         saved = self._context.saved

@@ -25,7 +25,7 @@ from actors.steps.recovery.transfer_messages import (
 from actors.steps.shared.arrays import KeptGradient, average_digest, chunk_size
 from actors.steps.shared.effects import ExportState
 from actors.steps.shared.events import RoundStored, StateExported, StateNotExported
-from actors.steps.shared.founders import founders_among, is_contributor
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.parameter_hashes import has_hash_for_joiner
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
@@ -35,14 +35,10 @@ from actors.steps.shared.step_state import PendingUpdate, StepContext
 
 MAX_FETCHERS = 8
 """The most participants that one replica serves at a time."""
-MAX_FOUNDER_FETCHERS = 64
-"""Replaces `MAX_FETCHERS` for a founder in a run with holders, where nobody can fetch without a founder's offer."""
 MAX_AVERAGES = 8
 """Averages that are kept. A replica that needs an earlier one begins with a newer state."""
 MAX_AVERAGE_BYTES = 2 << 30
 """Memory for them. The newest two are always kept, as a replica still fetches one when the next is made."""
-HOME_AVERAGES = 2
-"""A contributor keeps only these where holders have the others."""
 MAX_POSTPONED = 4096
 IDLE_FLOORS = 6.0
 """Shortest timeouts without a request after which the state is dropped."""
@@ -125,11 +121,8 @@ class StateProvider(Part):
         self.serve()
 
     def _has_room_for(self, peer: str) -> bool:
-        context = self._context
         fetchers = len(self._receivers) + len(self._asked)
-        if not context.recovery.trusts_only_founders or is_contributor(context, context.me.peer_id):
-            return fetchers < MAX_FETCHERS
-        return fetchers < MAX_FOUNDER_FETCHERS or not is_contributor(context, peer)  # strangers crowd out no founder
+        return fetchers < self._context.custody.most_fetchers(peer, MAX_FETCHERS)
 
     def is_asked(self) -> bool:
         """Whether a replica is catching up here, and so needs the next average in the machine's memory."""
@@ -137,7 +130,7 @@ class StateProvider(Part):
 
     @property
     def _keeps_averages(self) -> bool:
-        return self._context.is_holder(self._context.me.peer_id)
+        return bool(self._context.custody.history_keepers([self._context.me.peer_id]))
 
     def peer_up(self, peer: str) -> None:
         """Serve the open requests, since the peer that is now reachable may have made one."""
@@ -172,7 +165,7 @@ class StateProvider(Part):
                 self._read_at = context.now
                 self._offer_averages(peer, begins)
             elif context.held.commit >= want.oldest_useful and self._exporting is None and has_hash_for_joiner(context):
-                self._export(is_live=context.setup.spares_disks and not self._needs_file)
+                self._export(is_live=context.custody.spares_disks and not self._needs_file)
 
     def _export(self, *, is_live: bool) -> None:
         context = self._context
@@ -180,7 +173,7 @@ class StateProvider(Part):
         self._exporting = context.held.parameter_hash
         self._exports_live = is_live
         self._needs_file = False
-        is_snapshot = context.setup.spares_disks and self._keeps_averages and not is_live
+        is_snapshot = context.custody.spares_disks and self._keeps_averages and not is_live
         context.out.append(ExportState(commit, is_live, context.timeline_of(commit) if is_snapshot else None))
 
     def before_update(self) -> None:
@@ -192,7 +185,7 @@ class StateProvider(Part):
             return
         replicas = {member.peer_id for member in context.view.replicas(context.me.stage)} - self._receivers.keys()
         founders = founders_among(context, sorted(replicas.intersection(context.decision.holders)))
-        keepers = list(filter(context.is_holder, founders)) or founders
+        keepers = context.custody.history_keepers(founders) or founders
         turn = zlib.crc32(str(context.held.commit).encode())
         if keepers and keepers[turn % len(keepers)] == context.me.peer_id:
             self._postponed = []
@@ -241,7 +234,7 @@ class StateProvider(Part):
         self._exporting = None
         self._drop_outdated()
         if self._exports_live and not self._is_in_memory(commit):
-            self._needs_file = not is_contributor(context, context.me.peer_id)
+            self._needs_file = context.custody.exports_outdated_state
             self.serve()
             return
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
@@ -328,8 +321,7 @@ class StateProvider(Part):
             load_signs=last.load_signs,
         )
         self._averages[last.commit] = _Kept(average, offer)
-        is_home = self._context.setup.spares_disks and is_contributor(self._context, self._context.me.peer_id)
-        while len(self._averages) > (HOME_AVERAGES if is_home else kept_averages(nbytes)):
+        while len(self._averages) > self._context.custody.kept_averages(kept_averages(nbytes)):
             del self._averages[next(iter(self._averages))]
 
     @on_message(ChunkRequest)

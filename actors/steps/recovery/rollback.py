@@ -30,7 +30,7 @@ from actors.steps.shared.checkpoint_rules import (
     without_store,
 )
 from actors.steps.shared.effects import ListCheckpoints
-from actors.steps.shared.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
 from actors.steps.shared.stage_assignment import may_hold
 from actors.steps.shared.steering_rules import (
@@ -75,8 +75,8 @@ def _may_hold(context: StepContext, member_reports: MemberReports, member: Voter
     report = member_reports.reports.get(member.peer_id)
     if (
         peer in context.peers.gone
-        or not is_trusted_source(context, peer)
-        or is_overdue_source(context, peer, member.stage)
+        or not context.custody.is_trusted_source(peer)
+        or context.trust.is_overdue_source(peer, member.stage)
     ):
         return False
     if peer not in context.peers.reachable or report is None:
@@ -90,8 +90,9 @@ def snapshot_commits(
     """Return stage -> commit -> reachable members and joiners with a snapshot of it."""
     found: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
     for member in context.view.members:
-        report = None if is_contributor(context, member.peer_id) else member_reports.reports.get(member.peer_id)
-        if report is not None and member.peer_id in context.peers.reachable:
+        report = member_reports.reports.get(member.peer_id)
+        may_restore = member.peer_id in context.peers.reachable and context.trust.may_restore_stage(member.peer_id)
+        if report is not None and may_restore:
             for commit in {*report.snapshots, *_copies_for(context, member.peer_id, member.stage)}:
                 found[member.stage].setdefault(commit, set()).add(member.peer_id)
     for peer, join in admission_queue.joiners.items():
@@ -311,7 +312,7 @@ def _rollback_to(
 
 def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
     here = peer in context.peers.reachable and peer not in context.peers.gone and context.view.member(peer) is None
-    may = may_hold(context, peer, join.stage) and not is_contributor(context, peer)
+    may = may_hold(context, peer, join.stage) and context.trust.may_restore_stage(peer)
     return here and may and join.report.timeline == context.timeline
 
 

@@ -17,15 +17,14 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
-from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
 from actors.steps.migrations.committees import lacks_committee
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue, StageDenial
-from actors.steps.recovery.rebalance import due_move, founder_move, may_serve, patience_s, stage_founders, successor
+from actors.steps.recovery.rebalance import due_move, may_serve, successor
 from actors.steps.recovery.replaced_stages import replaces_stages, surplus_replica, without_taker
 from actors.steps.recovery.rollback import lost_stages
 from actors.steps.shared.checkpoint_rules import has_store, manifests_to_name, without_store
-from actors.steps.shared.founders import founders_among, is_contributor, is_trusted_source
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part
 from actors.steps.shared.stage_assignment import (
@@ -76,8 +75,7 @@ class _Draft:
                 m.peer_id: Voter(m.peer_id, generations.get(m.peer_id, 0), m.name, m.stage) for m in view.members
             }
             self.assignments = first_assignments(self.members.values())
-            if context.setup.layout.has_holders:
-                self.spares = {peer for peer, report in member_reports.reports.items() if report.spare}
+            self.spares |= context.placement.first_spares(member_reports.reports)
         self.events: list[RunEvent] = []
         self.liars = dict(context.decision.liars_removed)
         self.denied: dict[str, StageDenial] = {}
@@ -142,7 +140,7 @@ class _Draft:
         with_founder = served.difference(self._member_reports.missing_stages())
         long_waiting = waiting.long_waiting()
         for peer, join in waiting.joiners.items():
-            attesters = served if is_contributor(context, peer) else with_founder
+            attesters = with_founder if context.trust.may_restore_stage(peer) else served
             attested = join.stage not in attesters or _attested(context, waiting, peer, join)
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
             may = attested and not taken and may_hold(context, peer, join.stage)
@@ -160,11 +158,10 @@ class _Draft:
         context = self._context
         waiting = self._admission_queue
         strength = strengths(context, (*waiting.leaving, *without_work))
-        has_holders = context.setup.layout.has_holders
-        spares = self.spares & context.peers.reachable if has_holders else self.spares  # a holder is replaced
+        spares = context.placement.counted_spares(self.spares)
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in spares)
         sizes = Counter(serving(context).values())
-        standing_by.subtract({stage: context.setup.layout.holders_of(stage) for stage in strength})
+        standing_by.subtract({stage: context.placement.spares_needed(stage) for stage in strength})
         empty_stages = set()
         if waiting.stage_requests and replaces_stages(context):
             empty_stages = set(without_taker(context, strength))
@@ -174,8 +171,7 @@ class _Draft:
             if not any(context.setup.admits(peer, stage) for stage in range(context.setup.stages)):
                 continue  # it asks the trustees, and its request stays here
             poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
-            if is_contributor(context, peer) and has_holders:
-                poor = {**poor, **{stage: math.inf for stage, size in sizes.items() if size >= MOST_STAGE_SEATS}}
+            poor = {**poor, **dict.fromkeys(context.placement.full_stages(peer, sizes), math.inf)}
             if has_store(context, peer):
                 unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})
                 poor = {**poor, **dict.fromkeys(unsaved, -1.0)}
@@ -270,7 +266,7 @@ class _Draft:
         """Move a replica to a stage that needs it more, if that is worth it. See `next_view`."""
         ready = [peer for peer in self._member_reports.workers() if peer not in without_work]
         left_out = self._member_reports.excluded | self._member_reports.disconnected
-        move = founder_move(self._context, ready, spent=spent, left_out=left_out)
+        move = self._context.placement.priority_move(ready, spent=spent, left_out=left_out)
         if move is None and not spent:
             move = due_move(self._context, self._member_reports.active_workers(), without_work)
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
@@ -296,8 +292,8 @@ def next_view(
     """Return the change of view or of assignments that is due.
 
     Dead members are removed immediately. Joiners are admitted and stages assigned while nothing is averaged. Members
-    leave or move only before anything is counted, as their part of the step would be lost. Only a stage that is left
-    to its holders gets a founder at once.
+    leave or move only before anything is counted, as their part of the step would be lost. Only the placement
+    policy's own moves cannot wait.
 
     Args:
         context: shared state.
@@ -330,11 +326,7 @@ def next_view(
                 draft.succeed()
             else:
                 draft.move(without_work=without_work)
-    elif (
-        idle
-        and context.recovery.moves_only_contributors
-        and (draft.view, draft.assignments) == (view.members, decision.assignments)
-    ):
+    elif idle and (draft.view, draft.assignments) == (view.members, decision.assignments):
         draft.move(spent=True)
     after = draft.view
     denied = draft.denied
@@ -454,50 +446,28 @@ class EmptyStages(Part):
         context = self._context
         for stage in filter(self._is_empty, range(context.setup.stages)):
             context.times.stage_lost_at.setdefault(stage, context.now)
-        for stage in range(context.setup.stages):
-            self._count_founders(stage)
-
-    def _count_founders(self, stage: int) -> None:
-        context = self._context
-        times = context.times
-        if not context.recovery.waits_for_founders:
-            return
-        founders = stage_founders(context, stage)
-        here = len(context.peers.reachable.intersection(founders))
-        if here == len(founders):
-            times.founders_back_at.setdefault(stage, context.now)
-        else:
-            times.founders_back_at.pop(stage, None)
-        if here < min(2, context.setup.layout.holders_of(stage)):
-            times.holder_missed_at.setdefault(stage, context.now)
-        else:
-            times.holder_missed_at.pop(stage, None)
-
-    def _founder_changed(self, peer: str) -> None:
-        decision = self._context.decision
-        if peer in decision.assignments and peer not in decision.contributors:
-            self._count_founders(decision.assignments[peer][-1])
+        context.custody.view_changed()
 
     def peer_lost(self, peer: str) -> None:
         """Note the time if the lost peer was the last trusted member of its stage."""
-        self._founder_changed(peer)
+        self._context.custody.link_changed(peer)
         member = self._context.view.member(peer)
         if member is not None:
             self._context.times.member_lost_at.setdefault(peer, self._context.now)
-        if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
+        if member is not None and self._context.custody.is_trusted_source(peer) and self._is_empty(member.stage):
             self._context.times.stage_lost_at[member.stage] = self._context.now
 
     def peer_up(self, peer: str) -> None:
         """Stop counting a stage as lost if the peer that is back is a trusted member of it."""
-        self._founder_changed(peer)
+        self._context.custody.link_changed(peer)
         self._context.times.member_lost_at.pop(peer, None)
-        if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
+        if (member := self._context.view.member(peer)) is not None and self._context.custody.is_trusted_source(peer):
             self._context.times.stage_lost_at.pop(member.stage, None)
 
     def _is_empty(self, stage: int) -> bool:
         context = self._context
         peers = (member.peer_id for member in context.view.replicas(stage))
-        return not any(peer in context.peers.reachable and is_trusted_source(context, peer) for peer in peers)
+        return not any(peer in context.peers.reachable and context.custody.is_trusted_source(peer) for peer in peers)
 
 
 def _stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
@@ -524,7 +494,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     assigned = context.decision.assignments
     if not (lost and setup.rebalance):
         return None
-    coming = [peer for peer in pending(context) if is_trusted_source(context, peer)]
+    coming = [peer for peer in pending(context) if context.custody.is_trusted_source(peer)]
     stays = context.peers.reachable.difference(leaving)
     here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
     # One that has once moved to another stage is no stand-in, and may not get in before the rollback.
@@ -535,7 +505,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
     sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
     for stage in sorted(lost, key=sizes.__getitem__):
-        if context.now < context.times.stage_lost_at[stage] + patience_s(context, stage):
+        if context.now < context.times.stage_lost_at[stage] + context.custody.patience_s(stage, setup.min_timeout_s):
             continue
         for peers in sorted(here, key=len, reverse=True):
             for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():

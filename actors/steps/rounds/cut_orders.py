@@ -9,7 +9,7 @@ from dataclasses import replace
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
 from actors.steps.consensus.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
-from actors.steps.consensus.planned_route import ORIGIN, FlowAverage, RouteTable, has_holders
+from actors.steps.consensus.planned_route import ORIGIN, FlowAverage, RouteTable, is_rerouted
 
 Rows = dict[int, tuple[int, ...]]
 
@@ -19,7 +19,7 @@ def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
     whole = plan.routes
     stages = 1 + max(member.stage for member in view.members)
     places = dict[tuple[int, ...], int]()
-    regular = {index: row for index, row in whole.train.items() if not has_holders(row, stages)}
+    regular = {index: row for index, row in whole.train.items() if not is_rerouted(row, stages)}
     train = _packed(regular, places)
     repeats = _packed({index: row for index, row in whole.train.items() if index not in regular}, places)
     validate = _packed(whole.validate, places)

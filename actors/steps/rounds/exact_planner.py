@@ -22,7 +22,7 @@ from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, Strag
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink, has_holders
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink, is_rerouted
 from actors.steps.pipeline.member_reports import MAX_RESETS, MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.pipeline.stragglers import Segment, Straggler, StragglerWatch, segments
@@ -523,12 +523,12 @@ def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> s
     size = context.setup.num_microbatches
     stages = context.setup.stages
     first = next(
-        (index for index, row in newest.routes.train.items() if not has_holders(row, stages)), newest.routes.first
+        (index for index, row in newest.routes.train.items() if not is_rerouted(row, stages)), newest.routes.first
     )
     train = {
         index: row
         for index, row in sorted(rows[Purpose.TRAIN].items())
-        if index // size == first // size or has_holders(row, stages)
+        if index // size == first // size or is_rerouted(row, stages)
     }
     context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
     context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))

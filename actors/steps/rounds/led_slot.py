@@ -25,7 +25,6 @@ from actors.steps.rounds.averages import RoundAverages
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
 from actors.steps.rounds.planner import RoundPlanner
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 
@@ -517,7 +516,7 @@ class Disruptions:
                 self._exclude(peer, "it is late, and says that it cannot reach others")
 
     def _may_lie(self, peer: str) -> bool:
-        return bool(self._context.view.tolerated) or is_contributor(self._context, peer)
+        return bool(self._context.view.tolerated) or self._context.trust.may_lie(peer)
 
     def _is_planned(self, message: MicrobatchDone | MicrobatchLate) -> bool:
         return self._context.plan.routes.get((message.purpose, message.index)) == message.route

@@ -33,7 +33,7 @@ from actors.steps.rounds.led_slot import LedSlot, PauseReason
 from actors.steps.rounds.slot_halts import slot_halts
 from actors.steps.shared.checkpoint_rules import beats_kept
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.founders import founders_among, is_contributor
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.shard_jobs import Purpose
 from sharding.train_config import LostStagePolicy
 
@@ -503,7 +503,7 @@ class BaseAveragePhase(Phase):
         averaging = self._slot.averaging
         if not averaging.is_current(sender, message):
             return self.name
-        if message.sum_of_squares < 0 and is_contributor(context, sender):
+        if message.sum_of_squares < 0 and context.trust.may_lie(sender):
             return self.not_ready(sender, message, "it reports a negative sum of squares")
         if message.sum_of_squares < 0:
             context.ignore("a negative sum of squares")

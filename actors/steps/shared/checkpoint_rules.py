@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import MAX_MANIFESTS, Decision, NamedManifest
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.setup import is_due, planned_length
 from actors.steps.shared.step_state import StepContext
 from checkpoint.format.best_step import MAX_LOSS, BestStep
@@ -27,7 +26,7 @@ def has_store(context: StepContext, peer: str) -> bool:
     own = context.setup.checkpoint_interval > 0
     if peer == context.me.peer_id:
         return own
-    if is_contributor(context, peer):
+    if not context.trust.may_use_store(peer):
         return False
     said = context.peers.stores.get(peer)
     return own and (context.setup.checkpoint.is_sealed or not is_guest(context, peer)) if said is None else said
@@ -47,14 +46,12 @@ def is_step_saved(context: StepContext) -> bool:
 def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
     """Return the holders of a commit that get a part of its checkpoint, in order -> stage.
 
-    Guests get one only in a stage that nobody else holds, and an open stage's holders write it alone. All members must
-    find the same, so only the decision counts.
+    Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
     """
     guests = set(context.decision.tickets.values())
     members = map(context.view.member, sorted(set(holders) - context.decision.contributors))
     stages = {member.peer_id: member.stage for member in members if member is not None}
-    with_holder = {stage for peer, stage in stages.items() if context.is_holder(peer)}
-    stages = {peer: stage for peer, stage in stages.items() if stage not in with_holder or context.is_holder(peer)}
+    stages = context.custody.checkpoint_writers(stages)
     hosted = {stage for peer, stage in stages.items() if peer not in guests}
     return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}
 

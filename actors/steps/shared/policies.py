@@ -2,6 +2,8 @@
 
 Each class says what a small run among trusted machines does. An extension puts a subclass into `StepContext` or
 `StepSetup`, and keeps its state there. The core calls the methods without knowing which class answers.
+
+`absence_policy.py`, `custody_policy.py` and `placement_policy.py` have further ones.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import Protocol
 
 from actors.steps.consensus.commit_record import CommitRecord, Traffic
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.evidence import Evidence, Pardon
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.membership_messages import ChangeOrder
@@ -71,22 +73,16 @@ class LinkPolicy:
 class RecoveryRules:
     """How a stage's state is passed on, saved and waited for. The defaults suit replicas that are equals and stay."""
 
-    trusts_only_founders: bool = False
-    """Whether a state is taken only on a founder's word. Founders then serve more fetchers, and each other first."""
     fetches_newest_state: bool = False
     """Whether all joiners ask for the state of the same, newest commit, so that they can help each other with it."""
     avoids_slow_transfers: bool = False
     """Whether a fetcher gives up a whole state for an average that suffices, and asks again for a late chunk."""
     relies_on_snapshots: bool = False
     """Whether snapshots are so frequent that a rollback prefers them, and that one with wrong parameters must go."""
-    waits_for_founders: bool = False
-    """Whether the wait for a lost stage grows with the work that a rollback would lose."""
     waits_for_sites: bool = True
     """Whether a lost stage is awaited for as long as the site that has served it; see `Site.is_awaited`."""
     waits_for_slow_writers: bool = False
     """Whether a checkpoint gets more time for as long as its parts keep arriving."""
-    moves_only_contributors: bool = False
-    """Whether rebalancing leaves founders where they are, and moves contributors also to deserted stages."""
     has_deep_pipeline: bool = False
     """Whether stages have so many replicas that the microbatches in flight limit what each one adds."""
 
@@ -107,12 +103,8 @@ class TrustPolicy:
 
     # Whom the run relies on
 
-    def is_contributor(self, peer: str) -> bool:
-        """Whether a participant is a stranger, who may vanish or lie; see `founders.py`."""
-        return False
-
     def founders_among(self, peers: Iterable[str]) -> list[str]:
-        """Return those that are no contributors, in the same order."""
+        """Return those on whom the run relies, in the same order; see `founders.py`."""
         return list(peers)
 
     def preferred_workers(self, workers: Iterable[str]) -> list[str]:
@@ -130,7 +122,63 @@ class TrustPolicy:
     def stages_missing(self, missing: Sequence[int]) -> None:
         """The leader finds that no reachable member serves these stages."""
 
+    def may_use_store(self, peer: str) -> bool:
+        """Whether a participant is given access to the run's checkpoints."""
+        return True
+
+    def may_restore_stage(self, peer: str) -> bool:
+        """Whether a stage may go on from a participant's state that no other replica can attest."""
+        return True
+
+    def is_overdue_source(self, peer: str, stage: int) -> bool:
+        """Whether the run has stopped waiting for a member to pass on a state that only it claims to have."""
+        return False
+
+    # What members say about the run
+
+    def has_say(self, peer: str) -> bool:
+        """Whether a participant's word counts about checkpoints and settings, and on whether anybody has to end."""
+        return True
+
+    def vouches_for_decisions(self, peer: str) -> bool:
+        """Whether a participant's word counts for a decision whose signatures cannot be checked here."""
+        return True
+
+    def may_lie(self, peer: str) -> bool:
+        """Whether a member's reports may be made up, so that they must neither hold up a round nor steer it."""
+        return False
+
+    def hidden_role(self, proposal: Decision, peer: str) -> str:
+        """Return why a voter refuses a proposal that trusts a newcomer more than its certificate does, if it does."""
+        return ""
+
+    # What a member's own failures mean
+
+    def shows_divergence(self, peer: str) -> bool:
+        """Whether a member's values that are not finite may be due to the run's weights or samples, and so end it."""
+        return True
+
+    def is_blamed_for_exceptions(self, peer: str) -> bool:
+        """Whether an exception in a pass counts against a member. All run the same code, so its GPU is not at fault."""
+        return False
+
+    def is_suspended_briefly(self, peer: str) -> bool:
+        """Whether a member gets a founder's short suspensions, because the run has nobody to take its place."""
+        return True
+
     # What members say about each other
+
+    def counts_against(self, witness: str, subject: str) -> bool:
+        """Whether the run heeds what `witness` reports about `subject`."""
+        return True
+
+    def needs_second_witness(self, witness: str) -> bool:
+        """Whether a member's accusation counts only once another one has made it, too."""
+        return False
+
+    def outranks(self, witness: str, accused: str) -> bool:
+        """Whether one accusation suffices to enter a fault. Between equals, the accuser's own GPU may be the cause."""
+        return False
 
     def is_heard(self, peer: str) -> bool:
         """Whether a member's word is considered at all."""

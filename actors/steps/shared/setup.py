@@ -16,7 +16,6 @@ from actors.steps.shared.arrays import CHUNK, SMALLEST, SMALLEST_OFFLOADED
 from actors.steps.shared.policies import ChangePolicy
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
-from checkpoint.states.snapshot_folder import MAX_ROUNDS
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import LayoutConfig
 from sharding.plan.codec_steps import CodecSteps
@@ -239,11 +238,6 @@ class StepSetup(StepSections):
     def share(self, stage: int) -> float:
         """Share of the model in a stage."""
         return self.shares[stage] if self.shares else 1.0 / self.stages
-
-    @property
-    def replay_s(self) -> float:
-        """How long a founder may need to apply its stored rounds again."""
-        return MAX_ROUNDS * self.part_host_s if self.spares_disks else 0.0
 
     def needs(self, stage: int) -> int:
         """Bytes of memory that a stage takes; 0: not known."""

@@ -16,7 +16,6 @@ from itertools import accumulate
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import StageRequest
-from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.step_state import StepContext
 from checkpoint.format.holdings import Holdings
@@ -148,8 +147,8 @@ def certificates_error(context: StepContext, decision: Decision) -> str:
             return f"peer {peer[:12]} is not in the group that its certificate names"
         if ticket and peer not in named and group_of(decision, peer) != ticket.partition("/")[0]:
             return f"peer {peer[:12]} has come with another ticket"
-        if is_contributor(context, peer) and peer not in decision.contributors:
-            return f"it hides that peer {peer[:12]} is a contributor"
+        if hidden := context.trust.hidden_role(decision, peer):
+            return hidden
         if ticket and peer in known.assignments and decision.tickets.get(ticket) != peer:
             return f"it does not name the ticket of the founder {peer[:12]}"
     return ""

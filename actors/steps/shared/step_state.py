@@ -23,6 +23,7 @@ from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.shared.absence_policy import AbsencePolicy
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
+from actors.steps.shared.custody_policy import CustodyPolicy
 from actors.steps.shared.effects import Effect, Failed, Notify, Offload, Send
 from actors.steps.shared.endpoints import Endpoint
 from actors.steps.shared.events import LeaveOverdue, OffloadDone
@@ -30,6 +31,7 @@ from actors.steps.shared.faults import FaultRecord
 from actors.steps.shared.hooks import Hooks
 from actors.steps.shared.known_copies import KnownCopies
 from actors.steps.shared.measured_speeds import MeasuredSpeeds
+from actors.steps.shared.placement_policy import PlacementPolicy
 from actors.steps.shared.policies import CheckFindings, MeshPolicy, RecoveryRules, TensorPaths, TrustPolicy
 from actors.steps.shared.save_costs import SaveCosts
 from actors.steps.shared.setup import StepSetup, has_local_steps
@@ -37,6 +39,7 @@ from actors.steps.shared.shard_jobs import Payload, Purpose
 from actors.steps.shared.spikes import LossHistory
 from actors.steps.shared.timers import AdaptiveTimeouts
 from checkpoint.format.best_step import BestStep
+from checkpoint.states.snapshot_folder import MAX_ROUNDS
 from sharding.plan.named_sums import LoadSigns
 
 # Arithmetic on large chunks that runs beside the control thread, and who waits for its results.
@@ -307,10 +310,6 @@ class DecisionTimes:
     """Stage that no founder holds -> until when one may fetch it from contributors. Written by the `TrustPolicy`."""
     step_s: float = field(default=0.0, kw_only=True)
     """About how long a step takes."""
-    holder_missed_at: dict[int, float] = field(default_factory=dict, kw_only=True)
-    """Open stage -> since when it has had too few founders. Written by `EmptyStages`."""
-    founders_back_at: dict[int, float] = field(default_factory=dict, kw_only=True)
-    """Stage -> since when all its founders can be reached. Written by `EmptyStages`."""
     halted_in: int = field(default=-2, kw_only=True)
     """The newest decision after which the leader has told this member that it begins no step."""
     round_ends_by: float = math.inf
@@ -362,6 +361,8 @@ class StepContext:
     checks: CheckFindings = field(default_factory=CheckFindings, kw_only=True)
     mesh: MeshPolicy = field(default_factory=MeshPolicy, kw_only=True)
     absence: AbsencePolicy = field(default_factory=AbsencePolicy, kw_only=True)
+    custody: CustodyPolicy = field(default_factory=CustodyPolicy, kw_only=True)
+    placement: PlacementPolicy = field(default_factory=PlacementPolicy, kw_only=True)
     recovery: RecoveryRules = field(default_factory=RecoveryRules, kw_only=True)
     """Extensions may replace these policies when they are built; see `policies.py`."""
     paths: TensorPaths = field(default_factory=TensorPaths, kw_only=True)
@@ -394,6 +395,11 @@ class StepContext:
     def orders_checkpoints(self) -> bool:
         """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
         return self.absence.orders_checkpoints_anew or self.setup.checkpoint.is_on_nodes
+
+    @property
+    def replay_s(self) -> float:
+        """How long a replica may need to apply its stored rounds again."""
+        return MAX_ROUNDS * self.setup.part_host_s if self.custody.spares_disks else 0.0
 
     @property
     def cuts_orders(self) -> bool:
@@ -479,15 +485,6 @@ class StepContext:
         """Commits of which this participant has a snapshot on the present timeline."""
         return tuple(
             sorted(commit for timeline, commit in self.saved.snapshots if self.timeline_of(commit) == timeline)
-        )
-
-    @property
-    def snapshot_to_replay(self) -> int | None:
-        """The earlier commit that a holder's new shards load, so that it has to fetch only the averages since then."""
-        if not self.held.is_fresh or not self.is_holder(self.me.peer_id):
-            return None
-        return max(
-            (commit for commit in self.rollback_candidates if self.held.commit < commit <= self.step), default=None
         )
 
     def may_exist(self, place: tuple[int, int]) -> bool:
@@ -593,14 +590,6 @@ class StepContext:
         first = zlib.crc32(self.me.peer_id.encode()) + turn * count
         return [peers[place % len(peers)] for place in range(first, first + min(count, len(peers)))]
 
-    def is_holder(self, peer: str) -> bool:
-        """Whether a participant is a founder that keeps the state of an open stage without computing it."""
-        decision = self.decision
-        if not self.setup.layout.has_holders or peer not in decision.spares or peer in decision.contributors:
-            return False
-        stages = decision.assignments.get(peer, ())
-        return bool(stages) and stages[-1] not in decision.reserved
-
     def without_idle_spares(self, peers: Iterable[str]) -> list[str]:
         """Return the given members that should work: spares only if no other replica serves their stage."""
         able = list(peers)
@@ -610,9 +599,7 @@ class StepContext:
         stages = {peer: member.stage for peer in able if (member := self.view.member(peer)) is not None}
         served = {stage for peer, stage in stages.items() if peer not in spares}
         needed = [peer for peer in able if peer not in spares or stages.get(peer) not in served]
-        holders = {peer for peer in spares.intersection(needed) if self.is_holder(peer)}
-        computed = {stages.get(peer) for peer in needed if peer not in holders}  # any other spare may have a GPU
-        return [peer for peer in needed if peer not in holders or stages.get(peer) not in computed]
+        return self.placement.without_last_resorts(needed)
 
     def adopt_plan(self, number: PlanNumber, table: RouteTable) -> None:
         """Take the routes of a plan, if it is newer. Rows that do not fit this run or this plan are ignored."""

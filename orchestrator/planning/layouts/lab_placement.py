@@ -19,7 +19,7 @@ from functools import cache, cached_property, lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.recovery.rebalance import LACKING
+from actors.steps.open_run.holders.founder_moves import LACKING
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import RunConfig

@@ -20,6 +20,7 @@ from actors.run_events.run_end import RunFailed
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.shared.absence_policy import AbsencePolicy
 from actors.steps.shared.known_copies import KnownCopies
+from actors.steps.shared.placement_policy import PlacementPolicy
 from actors.transport.wire.values import LinkInfo, LinkState
 from sharding.plan.partition import partition
 from tests.actors.interface.test_spec import MODEL, spec
@@ -83,6 +84,7 @@ class Context:
     )
     setup = SimpleNamespace(steering=None)
     absence = AbsencePolicy()
+    placement = PlacementPolicy()
     peers = SimpleNamespace(reachable=())
     checks = SimpleNamespace(disputes={})
     saved = SimpleNamespace(copies=KnownCopies())
@@ -256,6 +258,7 @@ def test_a_contributors_speed_comes_from_a_record_with_details_and_not_from_its_
     node.log.records = deque([commit_record(0, throughput={"n1": 70.0, "n2": 60.0}), commit_record(1, throughput={})])
     node.log.gets_summaries = True
     contributors = frozenset(peer for peer, record in known.items() if record.name == "n1")
-    protocol = SimpleNamespace(context=SimpleNamespace(decision=SimpleNamespace(contributors=contributors)))
+    decision = SimpleNamespace(contributors=contributors)
+    protocol = SimpleNamespace(context=SimpleNamespace(decision=decision, placement=PlacementPolicy()))
     speeds = {one.name: one.tokens_per_s for one in status_snapshot._members(node, node.gossip.core, protocol)}
     assert (speeds["n1"], speeds["n2"]) == (70.0, 5000.0)

@@ -28,6 +28,7 @@ from actors.steps.open_run.flowing.ledger import trace_of
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in
 from actors.steps.open_run.trust.judge import enter_fault, hear, is_confirmed, is_corroborated, is_heard
+from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.averages import MAX_STALLS, RoundAverages, is_too_large
@@ -167,7 +168,7 @@ class FlowAverages(RoundAverages):
         if not has_sums or flowing_grid_of(context, len(senders)):
             return ""
         stalls = self._memory.led.stalls
-        return min(founders_among(context, group), key=lambda peer: (stalls[peer], not context.is_holder(peer)))
+        return min(founders_among(context, group), key=lambda peer: (stalls[peer], not is_holder(context, peer)))
 
     def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
         rates = self._context.speeds.links(group)

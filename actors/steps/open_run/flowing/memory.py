@@ -19,8 +19,8 @@ from actors.steps.open_run.flowing.pace import Pace
 from actors.steps.open_run.flowing.route_losses import RouteLosses
 from actors.steps.open_run.flowing.standings import Standings
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
+from actors.steps.open_run.holders.site_links import Worker, crossings, link_of
 from actors.steps.open_run.trust.judge import enter_fault, tell
-from actors.steps.recovery.rebalance import Worker, crossings, link_of
 from actors.steps.shared.faults import LONGEST_HOLD, REMEMBERED_ROUNDS, Fault
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message

@@ -20,6 +20,7 @@ from actors.steps.consensus.packed_work import added_bytes, to_bitmap
 from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNumber
 from actors.steps.open_run.flowing.blame import Blame
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
+from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.open_run.trust.speeds import learn_speeds, note_trip
 from actors.steps.open_run.trust.validations import Validations
 from actors.steps.pipeline.member_reports import MemberReports
@@ -116,7 +117,9 @@ class FlowPlanner(RoundPlanner):
         context = self._context
         reports = self._member_reports
         large = context.setup.large_stages
-        return [peer for peer in reports.workers() if not (context.is_holder(peer) and reports.stage_of(peer) in large)]
+        return [
+            peer for peer in reports.workers() if not (is_holder(context, peer) and reports.stage_of(peer) in large)
+        ]
 
     def stages_without_cards(self) -> list[int]:
         """Return the large stages for which not even a new round would have anybody to compute."""
@@ -127,7 +130,7 @@ class FlowPlanner(RoundPlanner):
         context = self._context
         memory = self.memory
         reports = self._member_reports
-        cards = [sum(not context.is_holder(peer) for peer in replicas) for replicas in self._active]
+        cards = [sum(not is_holder(context, peer) for peer in replicas) for replicas in self._active]
         holders = [len(replicas) for replicas, count in zip(self._active, cards, strict=True) if not count]
         self._computing_holders = min(holders, default=0)
         memory.led.holders_since = min(memory.led.holders_since, context.now) if holders else math.inf

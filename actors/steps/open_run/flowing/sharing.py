@@ -21,7 +21,8 @@ from actors.steps.open_run.flowing.link_shares import (
 )
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK
-from actors.steps.shared.founders import founders_among, site_of
+from actors.steps.open_run.trust.roles import is_holder, site_of
+from actors.steps.shared.founders import founders_among
 from actors.steps.shared.step_state import StepContext
 
 DOWNLINK_MARGIN = 1.1
@@ -65,7 +66,7 @@ def sites_in(context: StepContext, memory: FlowMemory, counts: Counts) -> tuple[
     A card comes first, so that no part waits for a holder. Then comes the first holder, which takes no disputes.
     """
     by_site: dict[str, list[str]] = {}
-    for peer in sorted(counts, key=lambda peer: (not counts[peer], not context.is_holder(peer))):
+    for peer in sorted(counts, key=lambda peer: (not counts[peer], not is_holder(context, peer))):
         if (site := site_of(context, peer)) and not memory.led.stalls[peer]:
             by_site.setdefault(site, []).append(peer)
     return tuple(tuple(members) for members in by_site.values() if 1 < len(members) < len(counts))
@@ -132,7 +133,7 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
         cards = [peer for peer in members if counts[peer] and peer in able]
         holders = [peer for peer in members if not counts[peer] and peer in able and not cards]
         rates = None
-        if site_of(context, first) or context.is_holder(first):
+        if site_of(context, first) or is_holder(context, first):
             rates = memory.site_rates.of(first if len(members) == 1 else site_of(context, first), stage, first_guess)
             up = rates[0].within(SITE_MARGIN * sum(speeds.uplinks(cards or holders or members)))
             down = rates[1].believed
@@ -165,7 +166,7 @@ def able_to_add(context: StepContext, memory: FlowMemory, counts: Counts) -> set
     senders = {peer for peer in counts if counts[peer]}
     newcomers = {peer for peer in senders & contributors if not context.speeds.has_uplink(peer)}
     able = senders - newcomers if 2 * len(newcomers) <= len(senders) else set(senders)
-    able.update(peer for peer in counts if context.is_holder(peer) and not memory.standings.probes(peer))
+    able.update(peer for peer in counts if is_holder(context, peer) and not memory.standings.probes(peer))
     return {peer for peer in able if not memory.led.stalls[peer] and peer not in memory.standings.adding_nothing}
 
 

@@ -26,9 +26,9 @@ from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
 from actors.steps.open_run.trust.messages import LeftOut
+from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import state_of
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.founders import counts_against, is_contributor
 from actors.steps.shared.measured_speeds import SLOWEST_UPLINK
 from actors.steps.shared.policies import LinkPolicy
 from actors.steps.shared.route_choice import Unreachable, find_route
@@ -65,7 +65,7 @@ def is_confirmed(context: StepContext, subject: str, witnesses: Iterable[str], n
         witnesses: those who say it.
         needed: the number of people that it takes without a founder. It never takes fewer than two.
     """
-    counting = (witness for witness in witnesses if counts_against(context, witness, subject))
+    counting = (witness for witness in witnesses if context.trust.counts_against(witness, subject))
     return is_corroborated(context, counting, needed)
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from statistics import fmean, median_low
 
 from actors.steps.open_run.trust.judge import enter_fault
+from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.open_run.trust.state import MAX_LEAD, SpeedEvidence, SpeedLimit, Trip, state_of
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.stage_assignment import QUEUEING
@@ -113,7 +114,7 @@ def _usual_speeds(context: StepContext, claims: Mapping[str, float]) -> dict[str
     for member in context.view.members:
         peer = member.peer_id
         speed = claims.get(peer) or (context.speeds.of(peer) if context.speeds.measured(peer) else 0.0)
-        if speed and not context.is_holder(peer):
+        if speed and not is_holder(context, peer):
             stages[member.stage].append(speed)
             if peer not in contributors:
                 cards[member.stage].append(speed)

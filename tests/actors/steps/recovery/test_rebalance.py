@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.recovery.rebalance import Move, best_move, due_move, founder_move
+from actors.steps.recovery.rebalance import best_move, due_move
+from actors.steps.shared.placement_policy import Move
 from actors.steps.shared.step_state import StepContext
 from sharding.config import AveragingConfig, LayoutConfig
 from tests.actors.steps.support.builders import context_of, decision_of, voters
@@ -214,7 +215,7 @@ def open_run(homes, cards, peak=0.0, home=10.0, max_in_flight=1000, floor=0.0):
 )
 def test_a_card_works_among_homes_only_if_the_whole_run_gains(homes, cards, changes, move):
     context = open_run(homes, cards, **changes)
-    found = founder_move(context, context.view.peers)
+    found = context.placement.priority_move(context.view.peers, spent=False, left_out=())
     assert (found and (found.source, found.target)) == move
 
 
@@ -224,8 +225,10 @@ def test_a_card_comes_to_a_large_stage_whose_homes_are_left_out_of_the_round_und
     context.setup = replace(context.setup, large_stages=frozenset(large_stages))
     homes = context.decision.contributors
     ready = context.view.peers - homes
-    assert founder_move(context, ready, spent=True) is None, "one that is only out of reach may return"
-    found = founder_move(context, ready, spent=True, left_out=homes)
+    assert context.placement.priority_move(ready, spent=True, left_out=()) is None, (
+        "one that is only out of reach may return"
+    )
+    found = context.placement.priority_move(ready, spent=True, left_out=homes)
     assert (found and found.target) == target
 
 

@@ -11,6 +11,7 @@ import pytest
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.open_run.flowing.sharing import sharing_of
 from actors.steps.open_run.flowing.useful_uplink import MBIT
+from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects
 from benchmarks.open.world import OpenRunWorld
@@ -170,7 +171,7 @@ def test_one_slow_home_lowers_no_rate_of_the_lab_and_one_that_claims_next_to_not
     assert "c0" in workers(world.next_round()) and world.profiles[-1].average_s > 1.5 * clean_s
     assert all(rate.believed >= old > 0 for rate, old in zip(rates, before, strict=True))
 
-    counts = {one.peer_id: int(not context.is_holder(one.peer_id)) for one in context.view.replicas(0)}
+    counts = {one.peer_id: int(not is_holder(context, one.peer_id)) for one in context.view.replicas(0)}
     claimant = world.named("c1").peer
     for learn in (context.speeds.learn_uplinks, context.speeds.learn_downlinks):
         learn({claimant: 1.0})

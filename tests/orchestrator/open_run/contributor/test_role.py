@@ -15,7 +15,7 @@ import pytest
 from actors.interface.status import ContributorStatus
 from actors.limits.allowance import LEAVE, PAUSE, USAGE
 from actors.participant.storage.state_dir import delete_owner, joined_folder, joined_folders
-from actors.steps.consensus.contributors import is_contributor_ticket
+from actors.steps.open_run.trust.roles import is_contributor_ticket
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from orchestrator.cli.commands.join import JOINED_RUN
