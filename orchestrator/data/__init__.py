@@ -1,7 +1,7 @@
 """Training data, from the name in `data.source` to microbatches.
 
     corpus/     finds and selects the files of a source
-    formats/    reads one file; `documents/` has PDF and Word, and `chats/` the exports of chat programs
+    formats/    reads one file; `chats/` recognises the exports of chat programs
     rows/       finds the text or the conversation in a row
     tokens/     encodes documents, once on each machine
     stored/     shards, and other trainers' token ids

@@ -35,8 +35,8 @@ LIMITS = {
         "a row": "orchestrator/data/rows/limits.py:MAX_ROW_BYTES bytes",
         "a conversation": "orchestrator/data/rows/conversations.py:MAX_CONVERSATION_BYTES bytes",
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
-        "a PDF or Word file": "orchestrator/data/formats/document_files.py:MAX_BYTES bytes",
-        "pages of a PDF": "orchestrator/data/documents/pdf.py:MAX_PAGES",
+        "a PDF or Word file": "orchestrator/readers/documents/document_files.py:MAX_BYTES bytes",
+        "pages of a PDF": "orchestrator/readers/documents/pdf.py:MAX_PAGES",
         "a config or participants file": "orchestrator/config/yaml_text.py:MAX_BYTES bytes",
     },
     "away": {

@@ -15,6 +15,7 @@ EXTENSIONS = (
     "orchestrator.inference",
     "orchestrator.open_run",
     "orchestrator.planning",
+    "orchestrator.readers",
     "sharding.generation",
 )
 COMMANDS = ("orchestrator.cli", *(f"{name}.commands" for name in EXTENSIONS if name.startswith("orchestrator.")))

@@ -22,6 +22,7 @@ FORBIDDEN = {
     "actors.nat": {"ray", "torch"},
     "actors.transport": {"ray", "torch"},
     "orchestrator.data": {"ray", "torch"},
+    "orchestrator.readers": {"ray", "torch"},
 }
 WITHOUT_TORCH = (
     "actors.nat.transport_hooks",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pkgutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from orchestrator.data.chats.branch import Branch
 from orchestrator.data.chats.ratings import RatedDown
 from orchestrator.data.errors import DataError
+from sharding.extensions import Hook
 
 OPEN_WEBUI = "Open WebUI"
 _KEYS = frozenset(("mapping", "chat_messages", "chat", "history", "snapshot"))
@@ -19,8 +19,8 @@ _KEYS = frozenset(("mapping", "chat_messages", "chat", "history", "snapshot"))
 @dataclass(frozen=True)
 class _Assistant:
     recognises: Callable[[Mapping[Any, Any]], bool]
-    reader: str
-    """`MODULE:FUNCTION`, which is imported for the first such chat: (row, ratings) -> `Branch`."""
+    reader: Hook[Callable[[Mapping[Any, Any], RatedDown], Branch]]
+    """Reads a row with the ratings of its export. It is imported for the first such chat."""
 
 
 def assistant_of(row: Mapping[Any, Any]) -> str:
@@ -33,7 +33,7 @@ def assistant_of(row: Mapping[Any, Any]) -> str:
 def branch_of(row: Mapping[Any, Any], place: str, rated_down: RatedDown) -> Branch:
     """Return the chat of a row for which `assistant_of` has a name. Raises DataError."""
     name = assistant_of(row)
-    read: Callable[[Mapping[Any, Any], RatedDown], Branch] = pkgutil.resolve_name(_ASSISTANTS[name].reader)
+    read = _ASSISTANTS[name].reader.require(f"{place}, which is a chat of {name},")
     try:
         return read(row, rated_down)
     except (AttributeError, KeyError, TypeError) as error:
@@ -80,7 +80,7 @@ def tree_of(chat: Mapping[Any, Any]) -> Mapping[Any, Any]:
 
 
 _ASSISTANTS = {
-    "ChatGPT": _Assistant(_is_chatgpt, "orchestrator.data.chats.chatgpt:chatgpt_branch"),
-    "Claude": _Assistant(_is_claude, "orchestrator.data.chats.claude:claude_branch"),
-    OPEN_WEBUI: _Assistant(_is_open_webui, "orchestrator.data.chats.open_webui:open_webui_branch"),
+    "ChatGPT": _Assistant(_is_chatgpt, Hook("orchestrator", "chats.chatgpt", "chatgpt_branch")),
+    "Claude": _Assistant(_is_claude, Hook("orchestrator", "chats.claude", "claude_branch")),
+    OPEN_WEBUI: _Assistant(_is_open_webui, Hook("orchestrator", "chats.open_webui", "open_webui_branch")),
 }

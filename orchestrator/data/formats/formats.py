@@ -29,6 +29,7 @@ from orchestrator.data.notes import Topic
 from orchestrator.data.rows.conversations import Document
 from orchestrator.data.rows.embedded_pictures import may_have_pictures
 from orchestrator.data.rows.limits import MAX_ROW_BYTES
+from sharding.extensions import Hook
 
 _BEGINNING_BYTES = 2**16
 """Read to recognise a format."""
@@ -52,14 +53,18 @@ class Format:
     mark: re.Pattern[bytes] | None = None
     """The first bytes by which a file without a known ending is recognised. A format needs them if it is read, or if
     its files could pass for text."""
-    reader: str = ""
-    """`MODULE:FUNCTION`, with the arguments and the result of `read`."""
+    reader: str | Hook[Callable[[BinaryIO, str, str, Reading], Iterator[Document]]] = ""
+    """`MODULE:FUNCTION`, or the hook of an extension, with the arguments and the result of `read`."""
     advice: str = ""
     """What to do with a file that is not read."""
 
     def read(self, stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
         """Yield the documents of a stream, which is in UTF-8 unless the format has a `mark`. Raises DataError."""
-        yield from pkgutil.resolve_name(self.reader)(stream, field, path, reading)
+        if isinstance(self.reader, Hook):
+            read = self.reader.require(f"{path}, which is {self.name},")
+        else:
+            read = pkgutil.resolve_name(self.reader)
+        yield from read(stream, field, path, reading)
 
 
 def _begins(pattern: bytes) -> re.Pattern[bytes]:
@@ -82,14 +87,16 @@ JSON = Format(
 TABLE = Format("a table", (".csv", ".tsv"), reader="orchestrator.data.formats.tables:read_table")
 PARQUET = Format("Parquet", (".parquet",), _begins(rb"PAR1"), "orchestrator.data.formats.parquet:read_parquet")
 ARCHIVE = Format("a zip archive", (".zip",), _ZIP, "orchestrator.data.formats.formats:read_archive")
-PDF = Format("a PDF document", (".pdf",), _begins(rb"%PDF-"), "orchestrator.data.formats.document_files:read_pdf")
-WORD = Format("a Word document", (".docx",), _ZIP, "orchestrator.data.formats.document_files:read_word")
+PDF = Format(
+    "a PDF document", (".pdf",), _begins(rb"%PDF-"), Hook("orchestrator", "documents.document_files", "read_pdf")
+)
+WORD = Format("a Word document", (".docx",), _ZIP, Hook("orchestrator", "documents.document_files", "read_word"))
 WARC = Format(
     "a web archive", (".warc", ".wet"), _begins(rb"WARC/[01]\.\d+\r?\n"), "orchestrator.data.formats.warc:read_warc"
 )
 # Only `sniffing` recognises these.
-MESSENGER = Format("a messenger's export", reader="orchestrator.data.formats.messenger_files:read_messenger_json")
-WHATSAPP = Format("WhatsApp's export", reader="orchestrator.data.formats.messenger_files:read_whatsapp")
+MESSENGER = Format("a messenger's export", reader=Hook("orchestrator", "chats.messenger_files", "read_messenger_json"))
+WHATSAPP = Format("WhatsApp's export", reader=Hook("orchestrator", "chats.messenger_files", "read_whatsapp"))
 MAILBOX = Format("a mailbox", reader="orchestrator.data.formats.records:read_mailbox")
 ARTICLES = Format("wikiextractor's articles", reader="orchestrator.data.formats.records:read_articles")
 POSTS = Format("Stack Exchange's dump", reader="orchestrator.data.formats.records:read_posts")

@@ -28,6 +28,7 @@ from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats import formats
 from orchestrator.data.formats.formats import ARCHIVE, DECOMPRESSORS, FORMATS, Format
+from sharding.extensions import Hook
 
 ROWS = b'{"text": "one"}\n{"text": "two"}\n'
 ZSTANDARD = bytes.fromhex("28b52ffd04580900746f77c3bc72666c650a")
@@ -269,7 +270,8 @@ def test_every_reader_of_the_table_exists_and_takes_the_same_arguments() -> None
     readers = [format.reader for format in vars(formats).values() if isinstance(format, Format) and format.reader]
     assert len(readers) > 10
     for reader in readers:
-        parameters = list(inspect.signature(pkgutil.resolve_name(reader)).parameters)
+        read = reader.require("a format") if isinstance(reader, Hook) else pkgutil.resolve_name(reader)
+        parameters = list(inspect.signature(read).parameters)
         assert parameters[:4] == ["stream", "field", "path", "reading"], reader
 
 
@@ -282,9 +284,10 @@ def test_plain_text_loads_no_other_reader(tmp_path: Path) -> None:
         "assert list(open_corpus(DataConfig(sys.argv[1]))); print(*sys.modules)"
     )
     loaded = subprocess.check_output([sys.executable, "-c", program, str(tmp_path)], text=True).split()
-    readers = {format.reader.partition(":")[0] for format in vars(formats).values() if isinstance(format, Format)}
+    named = [format.reader for format in vars(formats).values() if isinstance(format, Format)]
+    readers = {reader.partition(":")[0] for reader in named if isinstance(reader, str)}
     assert readers & set(loaded) == {formats.__name__, formats.TEXT.reader.partition(":")[0]}
-    assert not [name for name in loaded if name.endswith((".pdf", ".chatgpt", ".whatsapp", ".dialogues"))]
+    assert not [name for name in loaded if name.startswith("orchestrator.readers.")]
 
 
 def test_gzip_that_compresses_nothing_does_not_pass_for_text(tmp_path: Path) -> None:

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, BinaryIO
 
-from orchestrator.data.documents.reader_process import library, read_isolated
-from orchestrator.data.documents.right_to_left import SCRIPTS, Glyph, in_reading_order
-from orchestrator.data.documents.running_heads import without_running_heads
 from orchestrator.data.errors import DataError
+from orchestrator.readers.documents.reader_process import library, read_isolated
+from orchestrator.readers.documents.right_to_left import SCRIPTS, Glyph, in_reading_order
+from orchestrator.readers.documents.running_heads import without_running_heads
 
 NAME = "a PDF document"
 MAX_PAGES = 5000

@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
-from orchestrator.data.documents.pdf import pdf_text
-from orchestrator.data.documents.word import word_text
 from orchestrator.data.errors import BadDocumentError
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.streams import seekable
 from orchestrator.data.formats.text import text_documents
 from orchestrator.data.notes import Topic
+from orchestrator.readers.documents.pdf import pdf_text
+from orchestrator.readers.documents.word import word_text
 
 MAX_BYTES = 512 * 2**20
 

@@ -17,8 +17,8 @@ from itertools import accumulate, pairwise
 
 from babel import Locale
 
-from orchestrator.data.chats.dialogues import Message
 from orchestrator.data.chats.messenger_signs import NOTICE_MARK, SENDER, stamp_of, without_direction_marks
+from orchestrator.readers.chats.dialogues import Message
 
 _AFTERNOON = re.compile(r"p\.?\s?m|nachm|abends|tarde|noite|\bCH\b|下午|晚上|午後|오후|ÖS|م", re.IGNORECASE)
 _MORNING = re.compile(r"(?<![a-z])a\.?\s?m|vorm|nachts|上午|凌晨|午前|오전|ÖÖ|ص", re.IGNORECASE)

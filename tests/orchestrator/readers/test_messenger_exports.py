@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.data.chats import dialogues
 from orchestrator.data.formats import json_rows
 from orchestrator.data.formats.export_files import exports_in
+from orchestrator.readers.chats import dialogues
 from tests.orchestrator.data.corpus.exports import telegram
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
 

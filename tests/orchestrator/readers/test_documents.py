@@ -11,12 +11,11 @@ from types import SimpleNamespace
 import pytest
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.documents import pdf as pdf_reader
-from orchestrator.data.documents import reader_process
-from orchestrator.data.documents import word as word_reader
 from orchestrator.data.errors import DataError
-from orchestrator.data.formats import document_files
 from orchestrator.data.stored.shard_writer import write_shards
+from orchestrator.readers.documents import document_files, reader_process
+from orchestrator.readers.documents import pdf as pdf_reader
+from orchestrator.readers.documents import word as word_reader
 from tests.orchestrator.data.corpus.exports import paragraph, pdf, run, word
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
 

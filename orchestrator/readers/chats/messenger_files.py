@@ -12,9 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, BinaryIO
 
-from orchestrator.data.chats.dialogues import NOTICES, Message, answerers, by_topic, dialogues
 from orchestrator.data.chats.messenger_signs import ANSWERS_FROM, messenger_of, names_person
-from orchestrator.data.chats.whatsapp import whatsapp_messages
 from orchestrator.data.errors import DataError, NoAnswersError
 from orchestrator.data.formats.json_rows import lists_of_messages
 from orchestrator.data.formats.reading import Reading
@@ -22,6 +20,8 @@ from orchestrator.data.formats.text import read_text, text_documents
 from orchestrator.data.notes import Topic
 from orchestrator.data.rows.conversations import Document
 from orchestrator.data.rows.rows import exported_documents
+from orchestrator.readers.chats.dialogues import NOTICES, Message, answerers, by_topic, dialogues
+from orchestrator.readers.chats.whatsapp import whatsapp_messages
 
 _SHOWN_NAMES = 8
 

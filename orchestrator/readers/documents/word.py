@@ -11,9 +11,9 @@ from typing import Any, BinaryIO
 from xml.etree.ElementTree import ParseError
 from xml.parsers.expat import ExpatError
 
-from orchestrator.data.documents.reader_process import library, read_isolated
-from orchestrator.data.documents.word_parts import MAX_COLUMNS, NUMBER, as_shown, parsed_parts
 from orchestrator.data.errors import DataError
+from orchestrator.readers.documents.reader_process import library, read_isolated
+from orchestrator.readers.documents.word_parts import MAX_COLUMNS, NUMBER, as_shown, parsed_parts
 
 NAME = "a Word document"
 MAX_XML_BYTES = 32 * 2**20

@@ -1,0 +1,13 @@
+"""Reads PDF and Word files, and the exports of chat programs, as training data.
+
+The core recognises these files, so without this folder it refuses them instead of learning their markup. Each reader is
+imported for the first file that needs it.
+"""
+
+HOOK_MODULES = (
+    "orchestrator.readers.chats.chatgpt",
+    "orchestrator.readers.chats.claude",
+    "orchestrator.readers.chats.messenger_files",
+    "orchestrator.readers.chats.open_webui",
+    "orchestrator.readers.documents.document_files",
+)
