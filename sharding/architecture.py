@@ -197,36 +197,6 @@ class LayerKind:
                 yield f"{one.module}.lora_B.weight", (adapted[one.module][0], rank)
 
 
-@dataclass(frozen=True)
-class Division:
-    """Tensors of one module of which a tensor parallel rank holds the same heads or columns."""
-
-    module: str
-    units: Size
-    """The number of query heads, or of columns."""
-    outputs: tuple[str, ...]
-    """The paths of the tensors that are sliced in their first dimension."""
-    inputs: tuple[str, ...]
-    """The paths of the linear layers' weights that are sliced by their inputs."""
-    kv_heads: Count = 0
-    """The number of key/value heads; 0 unless it is attention."""
-    kv_outputs: tuple[str, ...] = ()
-    """The paths of the tensors of which a rank holds the key/value heads that its query heads read."""
-
-
-@dataclass(frozen=True)
-class Sublayer:
-    """A module of a layer that tensor parallelism splits, such as its attention."""
-
-    path: str
-    divisions: tuple[Division, ...]
-    by_matrix: bool = False
-    """Whether its code needs all heads or columns, so that ranks exchange the result of each matrix. Otherwise its
-    output is the sum of what the ranks compute from their slices."""
-    takes_dropout: bool = True
-    """Whether that sum also has the whole module's masks of dropout."""
-
-
 class LayerCosts(NamedTuple):
     """What was measured of a kind of layer in fp32, without adapters. A pair is two tokens of one sequence."""
 
@@ -299,8 +269,6 @@ class Architecture:
     """The modules that no gradient reaches, by their paths in a layer or in the model."""
     dense_tokens: Annotated[int, Interval(ge=0, le=10**10)] | None = None
     """The length of a text up to which those modules have no effect. None: they never have one."""
-    sublayers: tuple[tuple[Sublayer, ...], ...] | None = None
-    """What tensor parallelism splits in each kind of layer. None: the release that described it did not look."""
 
     @property
     def identity(self) -> object:

@@ -148,6 +148,8 @@ class PretrainedFacts:
     """The description of a model that is computed with transformers' modules; see `sharding.architecture`."""
     layer_costs: list[Annotated[int, Interval(ge=0, le=10**15)]] = field(default_factory=list, hash=False)
     """The `LayerCosts` of such a model's kinds of layers, one after the other."""
+    sublayers: str = field(default="", repr=False)
+    """What tensor parallelism splits in such a model's layers; see `sharding.sublayers`."""
     transformers_version: str = ""
     """The version of transformers that all machines of such a run must have, without its last number."""
 

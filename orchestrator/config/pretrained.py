@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
 from orchestrator.config.given import Given
+from orchestrator.config.local_checks import variants
 from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
@@ -15,7 +17,7 @@ from sharding.architecture import ALL_LINEAR, parse_architecture
 from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO, codec_method
 from sharding.config import ModelConfig
 from sharding.generic.version import check_transformers
-from sharding.inspection.settings import pretrained_settings
+from sharding.inspection.settings import pretrained_settings, sublayers_setting
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
@@ -109,6 +111,18 @@ def check_generic(model: ModelConfig) -> None:
             check_transformers(model.transformers_version)
     except ValueError as error:
         raise ConfigError(str(error)) from None
+
+
+def with_sublayers(config: RunConfig) -> RunConfig:
+    """Return the config with `model.sublayers` if its ranks need it. A stored model may lack it. Raises ConfigError."""
+    model = config.model
+    is_split = any(local.tensor_parallel > 1 for local in variants(config.local).values())
+    if model.generic is None or model.sublayers or not is_split:
+        return config
+    try:
+        return replace(config, model=replace(model, sublayers=sublayers_setting(model.generic)))
+    except ValueError as error:
+        raise ConfigError(f"local.tensor_parallel: {error}") from None
 
 
 def _model_settings(config: RunConfig) -> Given:

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from sharding.architecture import Division, LayerKind, Role, Sublayer
+from sharding.architecture import LayerKind, Role
 from sharding.generic.conversion import override
 from sharding.model.keyed_draws import own_heads
 from sharding.parallel.collectives import gather_rows
@@ -31,6 +31,7 @@ from sharding.parallel.sequence import enter_layer, leave_layer
 from sharding.parallel.slices import ParameterSlice, SlicedWeight, whole_tensor
 from sharding.parallel.weight_gradients import shared_input
 from sharding.plan.tensor_split import held_ranges, proportional_ranges
+from sharding.sublayers import Division, Sublayer
 
 HEADS = ("num_heads", "num_attention_heads", "n_heads")
 KV_HEADS = ("num_key_value_heads", "num_kv_heads")

@@ -25,6 +25,7 @@ from sharding.inspection.description import Inspected
 from sharding.inspection.lengths import dense_tokens, position_limit
 from sharding.inspection.sublayers import find_sublayers
 from sharding.inspection.tiny_copy import TinyCopy, first_line, tiny_copy
+from sharding.sublayers import sublayers_text
 
 TOKENS = 256
 """The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to this many tokens."""
@@ -59,13 +60,18 @@ def checked_again(architecture: Architecture, version: str) -> Architecture:
     try:
         with quietly():
             copy, behaviour = _compared(architecture.config)
-            architecture = replace(architecture, returns=copy.returns, **behaviour)
-            return replace(architecture, sublayers=find_sublayers(architecture, copy.config))
     except Exception as error:
         raise ValueError(
             f"transformers {installed_version()} cannot compute this model in stages ({first_line(error)}): run "
             f"`pip install '{requirement(version)}'`."
         ) from error
+    return replace(architecture, returns=copy.returns, **behaviour)
+
+
+def inspect_sublayers(architecture: Architecture) -> str:
+    """Return the value of `model.sublayers`. Raises UnfitModelError."""
+    with quietly():
+        return sublayers_text(find_sublayers(architecture, tiny_copy(architecture.config, 0).config))
 
 
 @lru_cache(maxsize=8)
@@ -79,8 +85,8 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
             sizes = inspected.sizes()
             sizes["max_positions"] = architecture.position_limit or sizes["max_positions"]
             costs, takes_bf16 = layer_costs(architecture, sizes["max_positions"])
+            architecture = replace(architecture, takes_bf16=takes_bf16)
             sublayers = find_sublayers(architecture, copy.config)
-            architecture = replace(architecture, takes_bf16=takes_bf16, sublayers=sublayers)
     except UnfitModelError:
         raise
     except Exception as error:  # hundreds of architectures have no error in common
@@ -88,6 +94,7 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
     return sizes | {
         "architecture": architecture.text(),
         "layer_costs": [value for one in costs for value in one],
+        "sublayers": sublayers_text(sublayers),
         "transformers_version": installed_version(),
     }
 

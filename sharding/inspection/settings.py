@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from sharding.architecture import Architecture
 from sharding.config import ModelConfig
 from sharding.generic.version import MissingLibraryError, check_transformers, installed_version
 from sharding.pretrained.families import OtherArchitectureError, model_config, settings_of
@@ -58,7 +59,15 @@ def with_installed_transformers(model: ModelConfig) -> ModelConfig:
     from sharding.inspection.inspection import checked_again
 
     checked = checked_again(model.generic, model.transformers_version)
-    return replace(model, architecture=checked.text(), transformers_version=installed_version())
+    return replace(model, architecture=checked.text(), sublayers="", transformers_version=installed_version())
+
+
+def sublayers_setting(architecture: Architecture) -> str:
+    """Return `model.sublayers` for a model that was described without it. Raises ValueError."""
+    check_transformers()
+    from sharding.inspection.inspection import inspect_sublayers
+
+    return inspect_sublayers(architecture)
 
 
 def _tensor_names(source: str, revision: str) -> Collection[str]:

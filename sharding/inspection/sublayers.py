@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from sharding.architecture import Architecture, Division, LayerKind, Role, Sublayer
+from sharding.architecture import Architecture, LayerKind, Role
 from sharding.dropout_rates import dropout_rates
 from sharding.generic.conversion import convert_layer
 from sharding.generic.library import empty_model
@@ -32,6 +32,7 @@ from sharding.model.keyed_draws import keyed_draws
 from sharding.model.row_keys import RowKeys
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
+from sharding.sublayers import Division, Sublayer, Sublayers
 
 BY_OUTPUTS = ("colwise", "unit_colwise", "packed_colwise", "colwise_gather_output")
 BY_INPUTS = ("rowwise", "unit_rowwise", "packed_rowwise", "rowwise_split_input")
@@ -46,8 +47,8 @@ ROWS = 3
 TOKENS = 7
 
 
-def find_sublayers(architecture: Architecture, tiny_config: Mapping[str, Any]) -> tuple[tuple[Sublayer, ...], ...]:
-    """Return `Architecture.sublayers`. `tiny_config` is that of the model's tiny copy."""
+def find_sublayers(architecture: Architecture, tiny_config: Mapping[str, Any]) -> Sublayers:
+    """Return the sublayers of each kind of layer. `tiny_config` is that of the model's tiny copy."""
     model = empty_model(architecture.config)
     plan = _layer_plan(model, architecture.layers_path)
     layers = model.get_submodule(architecture.layers_path)

@@ -10,6 +10,7 @@ from sharding.architecture import Architecture, LayerCosts, TensorSpec
 from sharding.block_layers import TARGETS
 from sharding.config import ModelConfig, PresetName
 from sharding.dtypes import DTYPES
+from sharding.sublayers import parse_sublayers
 
 _LLAMA_VOCAB: Final = 128_256
 _SMALL_VOCAB: Final = 32_000
@@ -105,6 +106,8 @@ def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
     costs = len(architecture.kinds) * len(LayerCosts._fields)
     if len(architecture.layers) != model.num_layers or len(model.layer_costs) not in (0, costs):
         raise ValueError("model.architecture does not describe this model. Leave it out.")
+    if model.sublayers and len(parse_sublayers(str(model.sublayers))) != len(architecture.kinds):
+        raise ValueError("model.sublayers does not describe this model. Leave it out.")
     if model.added_tokens and architecture.last[-1].alias == "head.bias":
         raise ValueError("The head of this model has a bias, so no tokens can be added to it: use its own tokenizer.")
     if model.block:

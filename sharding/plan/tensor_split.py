@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise, product
 
-from sharding.architecture import Division, LayerKind, Role, Sublayer
+from sharding.architecture import LayerKind, Role
 from sharding.config import ModelConfig
+from sharding.sublayers import Division, Sublayer, parse_sublayers
 
 
 def proportional_ranges(count: int, weights: Sequence[float]) -> tuple[range, ...]:
@@ -42,10 +43,10 @@ def split_sublayers(model: ModelConfig, layer: int, ranks: int) -> list[Sublayer
     """
     architecture = model.generic
     assert architecture is not None
-    if ranks == 1 or not architecture.sublayers:
+    if ranks == 1 or not model.sublayers:
         return []
     found = []
-    for sublayer in architecture.sublayers[architecture.layers[layer]]:
+    for sublayer in parse_sublayers(str(model.sublayers))[architecture.layers[layer]]:
         has_few_units = any(division.units < ranks for division in sublayer.divisions)
         needs_all = has_few_units or (model.has_dropout and not sublayer.takes_dropout)
         found.append(replace(sublayer, by_matrix=True) if needs_all else sublayer)
