@@ -28,9 +28,12 @@ class Peer:
     """The rows of a microbatch."""
     uses_fsdp: bool = False
     """Whether torchtitan computes with FSDP's copies in bf16, as its published runs do, and not under autocast."""
+    fp8_filter: str = ""
+    """The layers that torchtitan's tensorwise float8 leaves out. Empty: it has no products in FP8."""
 
     def __str__(self) -> str:
-        return f"{self.trainer}{' with FSDP' if self.uses_fsdp else ''}, microbatches of {self.rows}"
+        in_fp8 = f", float8 but for {self.fp8_filter}" if self.fp8_filter else ""
+        return f"{self.trainer}{' with FSDP' if self.uses_fsdp else ''}{in_fp8}, microbatches of {self.rows}"
 
 
 @dataclass(frozen=True)
@@ -52,12 +55,17 @@ class Case:
     profiled_step: int = 14
     """By this step, a run has usually loaded its compiled kernels."""
     device: Literal["cuda", "cpu"] = "cuda"
+    layers: int = 0
+    """0: as many as the preset has."""
+    dtype: Literal["", "bf16", "fp8"] = ""
+    """`local.dtype`. With one, the run loads its kernels before its first step, which saves the GPU's time."""
 
     @property
     def model(self) -> ModelConfig:
         """The sizes of the preset."""
         values: dict[str, Any] = {"preset": self.preset, **PRESETS[self.preset]}
         values["vocab_size"] = values["vocab_size"] or 256
+        values["num_layers"] = self.layers or values["num_layers"]
         return ModelConfig(**values)
 
     @property
@@ -96,7 +104,7 @@ class Case:
     def settings(self, folder: Path) -> list[str]:
         """Return the settings of Tessera's run, and write the files that they name, but for `base_folder`.
 
-        Types, kernels and ZeRO are left to the defaults. Like its peers, it neither validates nor saves.
+        Without `dtype`, types, kernels and ZeRO are the defaults. Like its peers, it neither validates nor saves.
         """
         settings = [
             f"data.source={write_tokens(self, folder)}",
@@ -112,6 +120,10 @@ class Case:
             "train.local_snapshot_interval=0",
             "checkpoint.interval=1000",
         ]
+        if self.dtype:
+            settings += [f"local.dtype={self.dtype}", f"local.compile={str(self.compiles).lower()}"]
+        if self.layers:
+            settings.append(f"model.num_layers={self.layers}")
         if self.masks_documents:
             settings += ["model.mask_documents=true", f"model.separator_id={self.separator}"]
         if self.has_lora:
@@ -125,7 +137,8 @@ class Case:
 
     def tiny(self) -> Case:
         """Return a case of the same kind for a CPU, where only transformers is a peer."""
-        peers = () if self.stages * self.replicas > 1 or self.masks_documents else (Peer("transformers", 2),)
+        is_alone = self.stages * self.replicas > 1 or self.masks_documents or self.dtype
+        peers = () if is_alone else (Peer("transformers", 2),)
         smaller = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "num_hidden_layers": 1}
         architecture = {name: smaller.get(name, value) for name, value in self.architecture.items()}
         sizes: dict[str, Any] = {"preset": "tiny-1.5m", "seq_len": 32, "rows": 2, "step_rows": 4, "profiled_step": 3}
@@ -141,6 +154,17 @@ _MIXTURE = {
     "norm_topk_prob": True,
 }
 _TRANSFORMERS = Peer("transformers", 8)
+_SHORT_1B = Case("1b", step_rows=16, profiled_step=7, dtype="bf16")
+_WIDE = Case("8b", step_rows=16, profiled_step=7, layers=6, dtype="bf16")
+
+
+def _in_fp8(case: Case, peer_rows: int) -> Case:
+    """Return a case with FP8 products. torchtitan may leave out small layers, in case that is faster."""
+    filters = ("output", "output,auto_filter_small_kn")
+    peers = tuple(Peer("torchtitan", peer_rows, uses_fsdp=True, fp8_filter=names) for names in filters)
+    return replace(case, dtype="fp8", peers=peers)
+
+
 CASES = {
     "1b": Case("1b", (Peer("torchtitan", 8, uses_fsdp=True), Peer("torchtitan", 8), _TRANSFORMERS)),
     "3b": Case("3b", (Peer("torchtitan", 4, uses_fsdp=True), Peer("torchtitan", 4)), profiled_step=7),
@@ -150,6 +174,10 @@ CASES = {
     "lora": Case("1b", (_TRANSFORMERS,), has_lora=True),
     "stages": Case("1b", stages=2),
     "replicas": Case("1b", replicas=2),
+    "1b_fp8": _in_fp8(_SHORT_1B, 8),
+    "wide_fp8": _in_fp8(_WIDE, 8),
+    "1b_bf16": _SHORT_1B,
+    "wide_bf16": _WIDE,
 }
 """The peers' microbatches are the largest that should fit an H200 without recomputation."""
 

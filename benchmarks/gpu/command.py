@@ -2,7 +2,7 @@
 
 One trainer has the GPU at a time. All compile before the first turn, so Tessera finds its kernels in torch's cache, as
 a user's second run does. The figures `speed_over_...` divide Tessera's tokens per second by those of a peer's fastest
-setting, and `speed_share_...` by those of one participant.
+setting, and `speed_share_...` by those of one participant. `fp8_over_bf16_...` compares Tessera's own two types.
 """
 
 from __future__ import annotations
@@ -28,12 +28,16 @@ PROOF = "proof"
 USUAL = ("1b", "3b", "masks", "config", "mixture", "lora")
 SHARED = ("stages", "replicas")
 """These are two participants on the one GPU. Their speed is compared with that of the case `1b`."""
+FP8 = "fp8"
+FP8_CASES = ("1b_fp8", "wide_fp8", "1b_bf16", "wide_bf16")
+"""What `--only fp8` stands for. `wide` has six layers of the 8b preset."""
 
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parts = f"default: {' '.join(USUAL)}. {PROOF}: whether the GPU's updates have the bits of a CPU's"
-    parser.add_argument("--only", nargs="+", choices=(*CASES, PROOF), default=USUAL, metavar="CASE", help=parts)
+    parts += f". {FP8}: {' '.join(FP8_CASES)}"
+    parser.add_argument("--only", nargs="+", choices=(*CASES, PROOF, FP8), default=USUAL, metavar="CASE", help=parts)
     parser.add_argument("--tiny", action="store_true", help="tiny models on the CPU, only to try the benchmark")
     parser.add_argument("--no-peers", action="store_true", help="time Tessera alone")
     parser.add_argument("--kernels", type=int, default=8, metavar="N", help="list this many of the costliest kernels")
@@ -45,7 +49,8 @@ def options(parser: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
     figures = gpu_stage.run(given) if PROOF in given.only else {}
-    cases = {name: CASES[name].tiny() if given.tiny else CASES[name] for name in given.only if name != PROOF}
+    names = [name for part in given.only if part != PROOF for name in (FP8_CASES if part == FP8 else (part,))]
+    cases = {name: CASES[name].tiny() if given.tiny else CASES[name] for name in names}
     if not cases:
         return figures
     if not given.tiny:
@@ -59,6 +64,10 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     for name in SHARED:
         if {f"tokens_per_s_{name}", "tokens_per_s_1b"} <= figures.keys():
             figures[f"speed_share_{name}"] = figures[f"tokens_per_s_{name}"] / figures["tokens_per_s_1b"]
+    for name in ("1b", "wide"):
+        in_fp8, in_bf16 = (figures.get(f"tokens_per_s_{name}_{dtype}") for dtype in ("fp8", "bf16"))
+        if in_fp8 and in_bf16:
+            figures[f"fp8_over_bf16_{name}"] = in_fp8 / in_bf16
     return figures
 
 
@@ -121,6 +130,8 @@ def _start_compilers(cases: list[Case], stack: ExitStack) -> list[subprocess.Pop
     for case in {case.preset: case for case in cases if case.compiles}.values():
         model = replace(case.model, dtype="bf16")
         shapes = kernel_trials.KernelShapes.of(model, whole_stage(model), ALONE, case.rows * case.seq_len, 0.0, "cuda")
+        in_fp8 = any(other.dtype == "fp8" and other.preset == case.preset for other in cases)
+        shapes = replace(shapes, has_fp8_products=in_fp8)
         command = [sys.executable, "-m", kernel_trials.__name__, json.dumps(asdict(shapes)), "0"]
         environment = os.environ | {"TORCHINDUCTOR_COMPILE_THREADS": "1"}
         process = subprocess.Popen(

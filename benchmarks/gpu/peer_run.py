@@ -46,6 +46,8 @@ def missing_packages(peer: Peer, case: Case) -> list[str]:
     needed = {
         name: text for name, text in PACKAGES[peer.trainer].items() if case.device != "cpu" or "liger" not in name
     }
+    if peer.fp8_filter:
+        needed["torchao"] = "torchao"
     return [requirement for name, requirement in needed.items() if importlib.util.find_spec(name) is None]
 
 

@@ -68,6 +68,9 @@ def build(peer: Peer, case: Case, folder: Path, tokens: Path, *, is_small: bool)
         "parallelism.fsdp_reshard_after_forward": "never",
         "metrics.log_freq": 1000,
     }
+    if peer.fp8_filter:
+        options["model.converters"] = "quantize.linear.float8"
+        options["quantize.linear.float8.filter_fqns"] = peer.fp8_filter
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
     trainer = Trainer(ConfigManager().parse_args([*arguments, "--compile.enable"]))
     trainer.tokenizer = SimpleNamespace(eos_id=vocab_size - 1)

@@ -28,13 +28,21 @@ def test_kernels_count_by_kind_and_overlapping_time_counts_once(tmp_path):
     assert costliest.split() == ["4.0", "ms", "1", "x", "nvjet_tst_256x128"]
 
 
-@pytest.mark.parametrize("name", ["1b", "3b", "masks", "stages", "replicas"])
+@pytest.mark.parametrize("name", ["1b", "3b", "masks", "stages", "replicas", "1b_fp8", "wide_fp8"])
 def test_tessera_and_each_peer_take_the_same_tokens_in_a_step(name, tmp_path):
     case = CASES[name]
     (tmp_path / "ids.npy").touch()
     train = load(overrides=case.settings(tmp_path)).train
     assert train.num_microbatches * train.microbatch_size * train.seq_len == case.step_tokens
     assert all(case.step_rows % peer.rows == 0 for peer in case.peers)
+
+
+def test_the_wide_model_has_the_same_sizes_for_tessera_and_its_peer(tmp_path):
+    case = CASES["wide_fp8"]
+    (tmp_path / "ids.npy").touch()
+    config = load(overrides=case.settings(tmp_path))
+    assert (config.model.hidden_size, config.model.num_layers) == (case.model.hidden_size, case.model.num_layers)
+    assert (config.local.dtype, config.model.num_layers) == ("fp8", 6)
 
 
 def test_a_missing_peer_is_named_by_its_requirement(monkeypatch):
