@@ -65,8 +65,8 @@ class ParticipantStatus:
     """Names of the members that suspect it."""
     devices: str = ""
     """What its shards compute on, and with which type; empty until they are built."""
-    is_holder: bool = False
-    """Whether it is a founder that keeps the state of an open stage without computing it."""
+    role: str = ""
+    """What it is called if it is not there to compute; see `PlacementPolicy.role_of`."""
 
 
 @dataclass(frozen=True)
@@ -279,7 +279,7 @@ class MeshStatus:
     authority: str = ""
     """`authority_id` of the run's owner; empty if the participant does not say."""
     members_return: bool = False
-    """Whether members switch off and come back, so that an absence is no fault."""
+    """Whether members switch off and come back. A club sets and reads it, and `tessera status --json` shows it."""
     shows_details: bool = True
     """Whether `tessera status` shows commits, views and votes without `--verbose`."""
     stages: int = 0

@@ -240,7 +240,7 @@ def _members(
         if recorded and record.peer_id in contributors:  # its gossip is only its own word
             member = replace(member, tokens_per_s=recorded.get(record.name, 0.0))
         if protocol is not None and (role := protocol.context.placement.role_of(record.peer_id)):
-            member = replace(member, is_holder=bool(role))
+            member = replace(member, role=role)
         members.append(member)
     return tuple(members)
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
 from actors.steps.open_run.flowing.useful_uplink import MBIT
-from actors.steps.open_run.trust.roles import is_holder
 from orchestrator.config.run_config import RunConfig
 from orchestrator.open_run.admission.door import Admitted, Applicant, Door
 from orchestrator.open_run.admission.seating import Seating
@@ -87,7 +86,7 @@ class WorldDoor:
         for member in context.view.members:
             speed = record.throughput.get(member.name, 0.0) if record else 0.0
             described = ParticipantStatus(member.name, member.stage, "", 0, 0, False, False, 0, 0, speed, "", True)
-            participants.append(replace(described, is_holder=is_holder(context, member.peer_id)))
+            participants.append(replace(described, role=context.placement.role_of(member.peer_id)))
         known = context.peers.reachable | context.view.peers
         here = [node for node in world.contributors if node.peer in known]
         phase = RunPhase.PAUSED if leader.paused else RunPhase.TRAINING

@@ -55,4 +55,5 @@ HOOK_MODULES = (
     "orchestrator.club.config_hooks",
     "orchestrator.club.driver_hooks",
     "orchestrator.club.operate.hooks",
+    "orchestrator.club.telemetry_hooks",
 )

@@ -110,7 +110,7 @@ def report_style(settings: Mapping[str, Any]) -> ReportStyle | None:
     """Return the style of a club's report. A member has one percentage, which also weighs stages and answers."""
     if not settings.get("mesh", {}).get("hosted"):
         return None
-    return ReportStyle(members_return=True, announces_page=False, own_work_note="your page shows your credit")
+    return ReportStyle(announces_page=False, own_work_note="your page shows your credit")
 
 
 def continues_cut(settings: Mapping[str, Any]) -> bool:

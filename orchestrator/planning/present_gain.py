@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from actors.interface.status import MeshStatus
+from actors.steps.open_run.trust.roles import HOLDER
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.worth.reached_loss import token_factor
@@ -22,7 +23,7 @@ def present_gain(config: RunConfig, status: MeshStatus) -> float | None:
     costs = StageCosts(config)
     stages = partition(costs.model, config.layout.stages, config.layout.layers_per_stage)
     homes = {machine.name for machine in status.contributors}
-    computing = [one for one in status.participants if one.state == "active" and not one.is_holder]
+    computing = [one for one in status.participants if one.state == "active" and one.role != HOLDER]
     cards = [one for one in computing if one.name not in homes]
     flops = sum(one.tokens_per_s * costs.without_memory(stages[one.stage]).flops for one in cards)
     if not flops:

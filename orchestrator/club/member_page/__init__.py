@@ -5,6 +5,7 @@ server.py           its server, and the routes about the club
 access.py           who may use which of them
 club_view.py        the club as a member thinks of it
 activity.py         what it does now, and what it waits for
+absences.py         how it and the terminal show members that are away
 command_routes.py   invite, add a file, choose a version, back up and export, each as a `tessera` command
 jobs.py             runs those commands, and keeps what they print
 flag_advice.py      puts their advice in the words of the page

@@ -12,8 +12,9 @@ from orchestrator.club.folder.start import TO_CONFIRM
 from orchestrator.club.folder.stored_state import is_unconfirmed, standing_of
 from orchestrator.club.formats.approval import approval_lines
 from orchestrator.club.formats.versions import Phase, Version, VersionState
+from orchestrator.club.member_page.absences import CUT_OFF
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.incidents.waiting import CUT_OFF, needed_people, waiting_for
+from orchestrator.telemetry.incidents.waiting import needed_people, waiting_for
 
 STARTING = "starting"
 

@@ -17,6 +17,7 @@ from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.stored_state import RESTORED
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.formats.versions import DraftedRun, Version, VersionState, is_worse, version_of
+from orchestrator.club.member_page.absences import only_way
 from orchestrator.club.member_page.activity import Activity, Training, activity_of, has_met, present_in
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.versions.contributions import Contribution, Contributions, State, accepted_files
@@ -26,7 +27,6 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.rows.conversations import Conversation
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.incidents.waiting import only_way
 
 Json = dict[str, Any]
 MAX_SAMPLED = 3

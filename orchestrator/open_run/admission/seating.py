@@ -14,6 +14,7 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
 from actors.steps.open_run import settings as open_settings
 from actors.steps.open_run.flowing.useful_uplink import MBIT, Offer, needed_uplink
+from actors.steps.open_run.trust.roles import HOLDER
 from actors.steps.rounds.led_slot import PauseReason
 from actors.steps.shared.faults import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
 from orchestrator.config.checks import run_shape
@@ -143,7 +144,7 @@ class Seating:
         homes = present(status)
         members = {one.name for one in (*status.votes, *status.non_voters)}
         computing = [one for one in status.participants if one.name in members and one.tokens_per_s > 0]
-        cards = [one.tokens_per_s for one in computing if one.name not in homes and not one.is_holder]
+        cards = [one.tokens_per_s for one in computing if one.name not in homes and one.role != HOLDER]
         if len(cards) < len(setup.layout.reserved):
             return 0.0
         crowd = [Offer(entry.claimed_speed, self._uplink(entry)) for entry in seated]
@@ -243,7 +244,7 @@ def _speeds(config: RunConfig, status: MeshStatus, without: Set[str] = frozenset
     members = _members(status) - without
     speeds: dict[int, list[float]] = {stage: [] for stage in range(config.layout.stages)}
     for one in status.participants:
-        if one.name in members and not one.is_holder:
+        if one.name in members and one.role != HOLDER:
             speeds[one.stage].append(one.tokens_per_s)
     return speeds
 

@@ -16,13 +16,6 @@ STATES = {
 }
 """Symbol and colour of each state. The symbols alone distinguish the states."""
 ABSENT = ("dead", "left")
-AWAY = ("○", "bright_black")
-"""The symbol and colour of both in a hosted run."""
-
-
-def look_of(state: str, *, members_return: bool) -> tuple[str, str, str]:
-    """Return the word, the symbol and the colour of a state."""
-    return ("away", *AWAY) if members_return and state in ABSENT else (state, *STATES.get(state, ("?", "white")))
 
 
 def empty_stages(status: MeshStatus) -> list[int]:

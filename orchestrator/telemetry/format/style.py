@@ -13,8 +13,6 @@ from sharding.extensions import Hook
 class ReportStyle:
     """The defaults are those of an ordinary run."""
 
-    members_return: bool = False
-    """Whether members switch off and come back, so that an absence is no fault, and a pause says nothing of speed."""
     announces_page: bool = True
     """Whether the terminal names the live page, unless it is verbose anyway."""
     own_work_note: str = ""

@@ -14,6 +14,7 @@ from actors.run_events.nodes import NodeLost, RunRestarted
 from actors.run_events.participant import LeaveAnnounced, ProcessRestarted, StageRequested, StageServed
 from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
+from orchestrator.telemetry.incidents.absence_style import absences_in
 from orchestrator.telemetry.incidents.incident import Change, Incident, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
 from orchestrator.telemetry.incidents.waiting import waiting_for
@@ -221,7 +222,7 @@ def awaited(status: MeshStatus, expected: Sequence[str]) -> str:
     """
     states = {member.name: member.state for member in status.participants}
     missing = [name for name in expected if states.get(name, "dead") in ("dead", "left")]
-    if (status.members_return or not missing) and (needed := waiting_for(status)):
+    if needed := absences_in(status).expected_wait(status) if missing else waiting_for(status):
         return needed
     if missing:
         return f"waiting for {len(missing)} of {len(expected)} participants: {names(missing)}"

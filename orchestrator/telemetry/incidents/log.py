@@ -39,11 +39,11 @@ from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
 from actors.run_events.settings import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.telemetry.incidents.absence_style import AbsenceStyle
 from orchestrator.telemetry.incidents.arrivals import Arrivals
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about
 from orchestrator.telemetry.incidents.outages import Outages, in_few_lines
 from orchestrator.telemetry.incidents.run_history import RunHistory, StepTime
-from orchestrator.telemetry.incidents.waiting import Absences
 
 GATHER_S = 2.0
 """After this time a notice is shown, with the number of participants that report the same."""
@@ -59,8 +59,6 @@ SUBJECTS = ("participant", "peer", "name", "leader")
 """Fields that say who reports, not what."""
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
 """The events that hold only until their participant has its state."""
-_USUAL_AFTER_A_RETURN = ("CorpusMissing", "CorpusReadable", "CodecChecked")
-"""The events that a club's members see only with `--verbose`."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
 _DECIDED = tuple(one.__name__ for one in (PartRaised, SettingsSteered, SamplesSkipped, SpikeSkipped, SpikeTrained))
@@ -252,18 +250,19 @@ class IncidentLog:
     Args:
         began: when the user started the run, Unix time in seconds as everywhere here.
         expected: participants that the run begins with; 0 if that is not known.
-        members_return: whether it is normal that members are away.
+        absences: how to tell of participants that go; None for the usual way.
     """
 
-    def __init__(self, began: float, expected: int = 0, *, members_return: bool = False) -> None:
+    def __init__(self, began: float, expected: int = 0, *, absences: AbsenceStyle | None = None) -> None:
+        absences = absences or AbsenceStyle()
         self._waiting: list[tuple[float, int, Event | StepTime]] = []
         self._count = itertools.count()
         self._history = RunHistory()
-        self._notices = Notices(self._history, _USUAL_AFTER_A_RETURN if members_return else ())
+        self._notices = Notices(self._history, absences.hidden_events)
         self._arrivals = Arrivals(self._history, began, expected)
         self._outages = Outages(self._history)
         self._pauses = Pauses(self._history)
-        self._absences = Absences(self._history) if members_return else None
+        self._narrate_absence = absences.narrator(self._history)
 
     def add(self, event: Event) -> None:
         """Take an event. Several participants may report the same."""
@@ -340,7 +339,7 @@ class IncidentLog:
         self._settle(at)
         if item.name == FaultInjected.__name__:
             self._history.steps.note_under_way(item.data.get("step") or 0)
-        if self._absences is not None and self._absences.take(at, item):
+        if self._narrate_absence(at, item):
             return
         self._notices.take(at, item)
         try:

@@ -17,9 +17,9 @@ from actors.run_events.errors import traceback_behind
 from orchestrator.environment.output.evaluations import COLUMNS, Figure
 from orchestrator.migrations.reports import completed_report
 from orchestrator.telemetry.format.changes import ShownChange
-from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
+from orchestrator.telemetry.incidents.absence_style import absences_under
 from orchestrator.telemetry.page.charts import (
     Mark,
     Series,
@@ -31,7 +31,7 @@ from orchestrator.telemetry.page.charts import (
 )
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, of_newest_layout
 from orchestrator.telemetry.page.templating import render
-from orchestrator.telemetry.page.tiles import members_return, microbatches, tile_rows, trains
+from orchestrator.telemetry.page.tiles import microbatches, tile_rows, trains
 from orchestrator.telemetry.page.timeline import (
     ACTIVITIES,
     GLYPHS,
@@ -193,10 +193,8 @@ def _banner(report: Mapping[str, Any]) -> _Banner | None:
         return _Banner(text, is_failure=True, traceback=traceback_behind(text, report["events"]))
     if not (text := report["progress"]["waiting"]):
         return None
-    calm = " The run goes on by itself when they are here." * (
-        members_return(report) and text.startswith("waiting for")
-    )
-    return _Banner(f"{text[0].upper()}{text[1:]}.{calm}")
+    note = absences_under(report["config"]).wait_note if text.startswith("waiting for") else ""
+    return _Banner(f"{text[0].upper()}{text[1:]}. {note}".rstrip())
 
 
 def _coverage(report: Mapping[str, Any]) -> list[str]:
@@ -264,7 +262,8 @@ def _mesh(report: Mapping[str, Any]) -> _Section:
     current = of_newest_layout(report["participants"])
     if len(current) < len(report["participants"]):  # the sums are of boundaries that have moved
         mean = {}
-    members = [{**one, "state": look_of(one["state"], members_return=members_return(report))[0]} for one in current]
+    absences = absences_under(report["config"])
+    members = [{**member, "state": absences.look_of(member["state"])[0]} for member in current]
     picture = mesh_picture(members, speed, mean)
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))

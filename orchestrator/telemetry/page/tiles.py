@@ -9,9 +9,10 @@ from typing import Any
 
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.telemetry.format.padding import padding_remark
-from orchestrator.telemetry.format.states import ABSENT, group_name
+from orchestrator.telemetry.format.states import group_name
 from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
+from orchestrator.telemetry.incidents.absence_style import absences_under
 from orchestrator.telemetry.page.mesh_picture import of_newest_layout
 
 MAX_TILES = 6
@@ -44,11 +45,6 @@ def tile_rows(report: Mapping[str, Any]) -> list[list[Tile]]:
         layout = [[_requests, _model, _checkpoint, _participants, _share]]
     rows = [[tile for make in makers if (tile := make(report))] for makers in layout]
     return [row[:MAX_TILES] for row in rows if row]
-
-
-def members_return(report: Mapping[str, Any]) -> bool:
-    """Whether it is normal in this run that members are away."""
-    return style_of(report["config"]).members_return
 
 
 def trains(report: Mapping[str, Any]) -> bool:
@@ -164,7 +160,7 @@ def _loss(report: Mapping[str, Any]) -> Tile:
 
 def _speed(report: Mapping[str, Any]) -> Tile:
     totals = report["totals"]
-    if members_return(report) and (seconds := report["progress"]["training_s"]):
+    if not absences_under(report["config"]).counts_pauses and (seconds := report["progress"]["training_s"]):
         more = f"over {duration(seconds)} of training"
         return Tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
     more = f"over {duration(totals['seconds'])}" if totals["steps"] else ""
@@ -194,9 +190,7 @@ def _participants(report: Mapping[str, Any]) -> Tile | None:
         return None
     states = Counter(member["state"] for member in members)
     stages = Counter(member["stage"] for member in of_newest_layout(members))
-    lost = "".join(f", {states[state]} {word}" for state, word in (("dead", "lost"), ("left", "left")) if states[state])
-    if members_return(report) and (away := sum(member["state"] in ABSENT for member in members)):
-        lost = f", {away} away"
+    lost = "".join(f", {phrase}" for phrase in absences_under(report["config"]).absentees(states))
     plural = "s" if len(stages) > 1 else ""
     return Tile("Participants", str(len(members)), "", f"in {len(stages)} stage{plural}{lost}")
 

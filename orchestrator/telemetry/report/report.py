@@ -33,6 +33,7 @@ from orchestrator.migrations.reports import completed_report
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.format.style import style_of
+from orchestrator.telemetry.incidents.absence_style import absences_under
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.page.html import render_page
@@ -125,7 +126,7 @@ class ParticipantTimeline:
             "head": status.head,
             "state": status.state,
             "devices": status.devices,
-            "holder": status.is_holder,
+            "holder": status.role == "holder",
             "tokens_per_s": status.tokens_per_s,
             "first_seen": self.segments[0].start,
             "last_seen": self.segments[-1].end,
@@ -216,6 +217,7 @@ class Report:
         self.first_era = first_era(self._config)
         """What is added to the era of each record of the present run."""
         self.style = style_of(self._config)
+        self.absences = absences_under(self._config)
         self._changes: list[ShownChange] = []
         self.clear()
 
@@ -266,7 +268,7 @@ class Report:
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
         self._started = self._clock()
-        self.incidents = IncidentLog(self._started, self._expected, members_return=self.style.members_return)
+        self.incidents = IncidentLog(self._started, self._expected, absences=self.absences)
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""

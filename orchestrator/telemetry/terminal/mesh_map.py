@@ -17,10 +17,11 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.shared.faults import suspensions_in
 from orchestrator.environment.output.files import plain
 from orchestrator.telemetry.format.layout import describe_boundaries
-from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
+from orchestrator.telemetry.format.states import empty_stages, group_name, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
+from orchestrator.telemetry.incidents.absence_style import AbsenceStyle, absences_in
 from orchestrator.telemetry.incidents.incident import about
-from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
+from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, status_bottleneck, time_shares
 from sharding.plan.partition import is_within
 
@@ -56,8 +57,7 @@ def stage_map(status: MeshStatus) -> Group:
     stages = _by_stage(status)
     total = _layers(status)
     lines = [
-        _stage_line(stage, members, total, status.members_return)
-        for stage, members in list(stages.items())[:MAX_STAGES]
+        _stage_line(stage, members, total, absences_in(status)) for stage, members in list(stages.items())[:MAX_STAGES]
     ]
     if len(stages) > MAX_STAGES:
         lines.append(Text(f"… and {len(stages) - MAX_STAGES} more stages", "dim"))
@@ -78,7 +78,7 @@ def _unfilled(status: MeshStatus) -> list[Text]:
     return lines
 
 
-def _stage_line(stage: int, members: list[ParticipantStatus], total: int, members_return: bool) -> Text:
+def _stage_line(stage: int, members: list[ParticipantStatus], total: int, absences: AbsenceStyle) -> Text:
     """The terminal cuts the line at its edge, so the most important comes first."""
     active = sum(member.state == "active" for member in members)
     crowded = len(members) > MAX_DETAILED
@@ -87,7 +87,7 @@ def _stage_line(stage: int, members: list[ParticipantStatus], total: int, member
     line.append_text(layer_bar(members[0], total))
     line.append(f" {active}/{len(members)}".ljust(5), "" if active == len(members) else "yellow")
     for member in shown:
-        line.append("  ").append_text(_named(member, speed=not crowded, members_return=members_return))
+        line.append("  ").append_text(_named(member, speed=not crowded, absences=absences))
     return line
 
 
@@ -96,10 +96,11 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
 
     is_plain: it is for a member of a club, and ends before the figures of the protocol.
     """
+    absences = absences_in(status)
     parts: list[RenderableType] = [_headline(status, is_plain=is_plain)]
     if status.latest is not None:
         parts.append(_latest(status.latest, is_plain=is_plain, is_current=not (status.standstill or status.paused)))
-    if (standstill := status.standstill) is not None and not (status.members_return and waiting_for(status)):
+    if (standstill := status.standstill) is not None and not absences.expected_wait(status):
         parts.append(Text(f"NO STEP FOR {about(standstill.seconds)}: {shorten(standstill.detail, 500)}", "bold yellow"))
     if status.failure:
         parts.append(Text(shorten(status.failure, 500), "bold red"))
@@ -118,7 +119,7 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     parts += [Text(), _participants(status), *_unfilled(status)]
     if not status.has_one_owner:
         parts += _holdings(status, is_plain=is_plain)
-    if warning := only_way(status):
+    if warning := absences.risk(status):
         parts.append(Text(shorten(warning, 400), "yellow"))
     parts += [*_copies(status), *device_lines(status)]
     if is_plain:
@@ -140,8 +141,7 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     if status.refused:
         reasons = ", ".join(f"{shorten(reason, 60)} {number}×" for reason, number in sorted(status.refused.items()))
         parts += [Text(), Text(f"refused messages: {reasons}", "yellow")]
-    if status.members_return:
-        status = replace(status, events=tuple(event for event in status.events if event.name not in OF_ABSENCE))
+    status = absences.without_usual_signs(status)
     if status.events:
         parts += [Text(), *_events(status)]
     return Group(*parts)
@@ -189,7 +189,7 @@ def status_json(status: MeshStatus) -> dict[str, Any]:
 
 def _headline(status: MeshStatus, *, is_plain: bool) -> Text:
     colour = {"failed": "red", "finished": "green"}.get(status.phase, "cyan")
-    phase = "waiting" if status.members_return and waiting_for(status) else status.phase
+    phase = "waiting" if absences_in(status).expected_wait(status) else status.phase
     line = Text(shorten(status.run_id, 40), "bold").append("  ").append(phase, f"bold {colour}")
     line.append(f"  step {status.step}/{status.total_steps}" if status.total_steps else "")  # none if it only serves
     if not is_plain and status.total_steps and status.commit < status.step:
@@ -222,7 +222,7 @@ def _participants(status: MeshStatus) -> Table:
     total = _layers(status)
     for members in _by_stage(status).values():
         for member in members:
-            state, mark, colour = look_of(member.state, members_return=status.members_return)
+            state, mark, colour = absences_in(status).look_of(member.state)
             what = layers(member.first_layer, member.last_layer, member.embedding, member.head)
             table.add_row(
                 Text(f"{mark} ", colour).append(shorten(member.name, 40), "default"),
@@ -230,7 +230,7 @@ def _participants(status: MeshStatus) -> Table:
                 layer_bar(member, total),
                 what.replace("embedding", "emb").replace("layers ", "").replace("layer ", ""),
                 share(member.share),
-                "holder" if member.is_holder else count(member.tokens_per_s),
+                member.role or count(member.tokens_per_s),
                 Text(state, colour),
             )
     return table
@@ -249,7 +249,8 @@ def vote_lines(status: MeshStatus) -> list[Text]:
     """Return why the run is paused, who votes unless all do, whether they are too few, and which voters are lost."""
     is_told = status.standstill is not None and status.standstill.detail == status.paused
     lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused and not is_told else []
-    if (status.members_return or not status.paused) and (needed := waiting_for(status)):
+    absences = absences_in(status)
+    if needed := absences.expected_wait(status) if status.paused else waiting_for(status):
         lines = [Text(shorten(needed, 500), "cyan")]
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)
@@ -258,7 +259,7 @@ def vote_lines(status: MeshStatus) -> list[Text]:
     if status.committed_view > 0 and status.tolerated_liars < status.liars:
         lines.append(Text(too_few_voters(status.liars, len(status.votes)), "bold yellow"))
     lost = [vote for vote in status.votes if vote.lost]
-    if lost and status.committed_view > 0 and not status.members_return:
+    if lost and status.committed_view > 0 and absences.warns_of_lost_voters:
         names = _first([f"{vote.name} ({vote.lost})" for vote in lost], 9)
         text = f"view {status.committed_view}: {len(lost)} of {len(status.votes)} participants are lost: "
         lines.append(Text(text + names, "yellow"))
@@ -275,9 +276,10 @@ def view_lines(status: MeshStatus) -> list[Text]:
     else:
         line.append("all agree", "green")
     lines = [line]
-    if status.health and not (status.members_return and status.away):
+    status = absences_in(status).without_usual_signs(status)
+    if status.health:
         lines.append(Text(f"health score {status.health} of 8 (0 is best): the observer misses answers", "yellow"))
-    if status.beyond and not status.members_return:
+    if status.beyond:
         text = f"PARTITION: {len(status.beyond)} members became unreachable together: {_first(status.beyond)}"
         lines.append(Text(text, "bold red"))
     if status.split:
@@ -315,7 +317,7 @@ def _mesh(status: MeshStatus) -> Table:
     table.add_column("suspected by", no_wrap=True, overflow="ellipsis", max_width=22)
     ordered = sorted(status.participants, key=lambda member: (member.state == "active", member.stage, member.name))
     for member in ordered[:MAX_MEMBERS]:
-        state, mark, colour = look_of(member.state, members_return=status.members_return)
+        state, mark, colour = absences_in(status).look_of(member.state)
         table.add_row(
             Text(shorten(member.name, 40)),
             Text(f"{mark} {state}", colour),
@@ -361,11 +363,11 @@ def _events(status: MeshStatus) -> list[Text]:
     ]
 
 
-def _named(member: ParticipantStatus, *, speed: bool, members_return: bool) -> Text:
-    state, mark, colour = look_of(member.state, members_return=members_return)
+def _named(member: ParticipantStatus, *, speed: bool, absences: AbsenceStyle) -> Text:
+    state, mark, colour = absences.look_of(member.state)
     text = Text(f"{mark} ", colour).append(shorten(member.name, 20), "default")
-    if member.is_holder:
-        text.append(" holder", "dim")
+    if member.role:
+        text.append(f" {member.role}", "dim")
     elif speed and member.state == "active" and member.tokens_per_s > 0:
         return text.append(f" {count(member.tokens_per_s)}/s", "dim")
     return text if member.state == "active" else text.append(f" {state}", colour)

@@ -19,6 +19,7 @@ from actors.run_events.base import Severity
 from actors.run_events.weights import SourceUnusable, WeightsProgress
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss, margins, shorten, size, sparkline
+from orchestrator.telemetry.incidents.absence_style import absences_in
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.report.report import Report
@@ -33,10 +34,8 @@ WAIT_INTERVAL_S = 20.0
 """The seconds between lines that say for whom a run waits."""
 WAIT_TOLD_S = 3.0
 """A shorter wait of a hosted run gets no line."""
-CALM_S = 60.0
-"""The time that a club's members need at most to go from one run to the next. Nobody is called missing before."""
 CALM_WAIT = "waiting a moment for the other members"
-"""What the live display shows during that time."""
+"""What the live display shows while nobody is called missing yet; see `AbsenceStyle.grace_s`."""
 PLAIN_PHASES = ("waiting", "building")
 """After its first line, a member of a club reads only of these phases of a start. The others take a moment."""
 COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
@@ -81,6 +80,7 @@ class _Wait:
         self._began = clock()
         self._at_start = ""
         """For whom a club's run waits before it has started. That reaches a display as a phase."""
+        self._grace_s = 0.0
         self._first_at = math.inf
         self._since = 0.0
         self.text = ""
@@ -93,11 +93,13 @@ class _Wait:
 
     def is_too_early(self, phase: str) -> bool:
         """Whether a phase calls members of a club missing whose commands may still be starting again."""
-        return bool(phase) and phase == self._at_start and self._clock() - self._began < CALM_S
+        return bool(phase) and phase == self._at_start and self._clock() - self._began < self._grace_s
 
     def take(self, status: MeshStatus) -> None:
+        absences = absences_in(status)
+        self._grace_s = absences.grace_s
         if status.phase == RunPhase.STARTING:
-            self._at_start = waiting_for(status) if status.members_return else ""
+            self._at_start = absences.expected_wait(status)
             self.text = ""
             return
         now = self._clock()
@@ -105,7 +107,8 @@ class _Wait:
         if (text := waiting_for(status)) != self.text:
             self._since = now
         has_left = any(one.state == "left" and one.name in status.away for one in status.participants)
-        self.is_calm = status.members_return and now - (self._since if has_left and text else self._first_at) < CALM_S
+        changed_at = self._since if has_left and text else self._first_at
+        self.is_calm = now - changed_at < self._grace_s
         self.text = text
 
 
@@ -179,7 +182,7 @@ class LineProgress:
     def status(self, status: MeshStatus) -> None:
         """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
         self._wait.take(status)
-        if status.members_return and status.phase != RunPhase.STARTING:
+        if absences_in(status).narrates_waits and status.phase != RunPhase.STARTING:
             self._say_paused()
             self._say_waiting()
         self._stats.steps = status.total_steps or self._stats.steps

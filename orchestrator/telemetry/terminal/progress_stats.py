@@ -86,7 +86,7 @@ class ProgressStats:
 
     def go_on(self, report: Report) -> None:
         """Take over the steps of a report, which has those of earlier processes and those that this site has missed."""
-        self.pauses_count = not report.style.members_return
+        self.pauses_count = report.absences.counts_pauses
         self._padding_share = report.padding_share
         records = report.records()
         sums = report.sums

@@ -15,10 +15,11 @@ from actors.run_events.parameters import SnapshotRestored
 from actors.run_events.participant import ProcessRestarted
 from actors.run_events.planning import RolledBack
 from orchestrator.club.folder.start import RESTART_S
+from orchestrator.club.member_page.absences import only_way
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
-from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
+from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
