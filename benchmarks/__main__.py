@@ -38,7 +38,7 @@ scripts/bench years [--members N] [--versions N N] [--json PATH]
 scripts/bench weeks [--only versions documents leaks] [--versions N] [--facts FILE] [--control] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench commands [--only PART|COMMAND ...] [--tree FOLDER] [--repeats N] [--json PATH]
-scripts/bench local [--only FIGURE ...] [--json PATH]
+scripts/bench local [--only peers|memory|devices|FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench ranks [--only counts|speed] [--tokens N] [--device cuda] [--repeats N] [--json PATH]
 scripts/bench gpu [--only CASE ...] [--tiny] [--no-peers] [--kernels N] [--set section.key=value ...] [--json PATH]
 scripts/bench card [--only counts recompilations speed] [--documents TOKENS ...] [--repeats N] [--json PATH]
@@ -63,7 +63,7 @@ from benchmarks.cheating import command as cheating
 from benchmarks.cluster import command as cluster
 from benchmarks.codecs import command as codecs
 from benchmarks.commands import command as commands
-from benchmarks.devices import between_ranks, local
+from benchmarks.devices import between_ranks
 from benchmarks.drift import command as drift
 from benchmarks.experts import command as experts
 from benchmarks.families import command as families
@@ -74,6 +74,7 @@ from benchmarks.hostile import measure as hostile
 from benchmarks.labs import command as labs
 from benchmarks.large import command as large
 from benchmarks.links import command as links
+from benchmarks.local import command as local
 from benchmarks.membership import processes
 from benchmarks.nodes import command as nodes
 from benchmarks.open import command as open_run

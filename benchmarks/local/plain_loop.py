@@ -6,6 +6,7 @@ Legend: S steps, M microbatches, B rows, T tokens, N the tokens of a microbatch,
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -58,14 +59,18 @@ def random_samples(training: Training) -> Tensor:
     return ids.masked_fill(torch.rand(shape, generator=generator) < 1 / 6, cases.SEPARATOR)
 
 
+def decay_groups(parameters: Iterable[Tensor]) -> list[dict[str, Any]]:
+    """Return an optimizer's groups, in which only matrices decay."""
+    by_decay = defaultdict(list)
+    for parameter in parameters:
+        by_decay[cases.WEIGHT_DECAY if parameter.ndim > 1 else 0.0].append(parameter)
+    return [{"params": held, "weight_decay": decay} for decay, held in by_decay.items()]
+
+
 def train(model: Any, samples_SMBT: Tensor, separator: int | None) -> Curve:
     """Train the model in place. With a `separator`, each document has a forward pass of its own."""
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    groups = [
-        {"params": [parameter for parameter in trained if parameter.ndim > 1], "weight_decay": cases.WEIGHT_DECAY},
-        {"params": [parameter for parameter in trained if parameter.ndim == 1], "weight_decay": 0.0},
-    ]
-    optimizer = torch.optim.AdamW(groups, cases.LR, cases.BETAS, cases.EPS)
+    optimizer = torch.optim.AdamW(decay_groups(trained), cases.LR, cases.BETAS, cases.EPS)
     balance = _Balance(model)
     curve = Curve()
     for microbatches in samples_SMBT:

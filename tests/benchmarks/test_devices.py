@@ -9,9 +9,9 @@ import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.devices.equal_bits import unequal_share
-from benchmarks.devices.local import PIPELINE
 from benchmarks.devices.rank_process import Ranks
 from benchmarks.devices.rank_settings import RankSettings
+from benchmarks.local.devices import PIPELINE
 
 
 def test_an_element_is_unequal_if_any_bit_differs_in_any_file(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What one participant's devices cost on a CPU: scripts/bench local [--only FIGURE ...]."""
+"""The memory, the overheads and the estimates of one participant's devices, with the built-in decoder."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -214,15 +215,11 @@ FIGURES: dict[str, Callable[[], float]] = {
 }
 
 
-def options(parser: argparse.ArgumentParser) -> None:
-    """Add the options of this benchmark."""
-    parser.add_argument("--only", nargs="+", choices=FIGURES, metavar="FIGURE", help="measure only these figures")
-
-
-def run(given: argparse.Namespace) -> dict[str, float]:
-    """Run the benchmark. It takes ten minutes, so each figure is shown at once."""
+def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
+    """Return the figures that were asked for. All take ten minutes, so each is shown at once."""
     figures = {}
-    for name in given.only or FIGURES:
-        figures[name] = FIGURES[name]()
-        sys.stderr.write(f"{name}: {figures[name]:.3g}\n")
+    for name, figure in FIGURES.items():
+        if {"devices", name} & set(options.only):
+            figures[name] = figure()
+            sys.stderr.write(f"{name}: {figures[name]:.3g}\n")
     return figures
