@@ -87,7 +87,7 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
 
 def _weighted_sums(module: Any, x_ND: Tensor, choices: SortedChoices, weights_NK: Tensor) -> Tensor:
     """Return the weighted sum of those experts of each token that are among the `choices`."""
-    rows = _Rows(choices.chosen_R, module.down_proj_0.held)
+    rows = _Rows(choices.chosen, module.down_proj_0.held)
     weights_R1 = choices.of_choices.spread(weights_NK.reshape(-1, 1))
     inner_RF = _inner(module, choices.of_tokens.spread(x_ND), rows)
     has_norm = getattr(module, "has_post_expert_norm", False)
@@ -112,7 +112,7 @@ def _of_sorted_rows(module: Any, x_RD: Tensor, placement: ExpertPlacement | None
     experts_R = torch.arange(len(x_RD), device=x_RD.device) // tokens
     if placement is not None:
         choices = SortedChoices.among(experts_R[:, None], x_RD.any(-1, keepdim=True))
-        chosen = choices.chosen_R[:, None]
+        chosen = choices.chosen[:, None]
         x = choices.of_tokens.spread(x_RD)
         y = placement.routed(partial(_weighted_sums, module), x, chosen, x.new_ones(chosen.shape))
         return choices.of_tokens.collect(y)
@@ -161,6 +161,8 @@ class ExpertLinears(GroupedLinear):
         first: Any = self[self.held.start if self.held else 0]
         if self.held and first.weight.requires_grad:
             return super().forward(x_RI, rows=rows)
+        if x_RI.requires_grad:
+            x_RI = _RecomputedHere.apply(x_RI)
         if not len(x_RI):  # the backward pass must still reach the input, since other ranks wait for its gradient
             return x_RI[:, :1].expand(0, first.weight_slice.shape[0])
         assert isinstance(rows, _Rows)
@@ -174,6 +176,24 @@ class ExpertLinears(GroupedLinear):
         inputs = torch.split(x_RI, [rows.counts[expert] for expert in used])
         # This skips the layers' hooks, in which ZeRO 3 would wait for ranks that use other experts.
         return torch.cat([layers[expert].forward(own) for expert, own in zip(used, inputs, strict=True)])
+
+
+class _RecomputedHere(torch.autograd.Function):
+    """Returns its input, and saves an empty tensor, where a trained product would save its rows.
+
+    Activation checkpointing computes a block again when a saved tensor is first read, and only up to the last one.
+    Frozen experts may save none, depending on their rows. Ranks would then make their collective calls in other orders.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor) -> Tensor:
+        ctx.save_for_backward(x.new_empty(0))
+        return x.view_as(x)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Tensor:
+        _ = ctx.saved_tensors
+        return gradients[0]
 
 
 def _by_expert(module: Any, x_RD: Tensor, rows: _Rows) -> Tensor:

@@ -5,7 +5,7 @@ With expert parallelism, a token travels once to each rank that has some of its 
 
 No pass adds to scattered rows, which a GPU would do in any order. So a repeated microbatch gives the same bits.
 
-Legend: N tokens, K choices of each token, R rows (the choices that count), M tokens that arrive, P ranks, D hidden size.
+Legend: N tokens, K choices of each token, R rows (choices that count), M tokens that arrive, P ranks, D hidden size.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from sharding.parallel.group import RankGroup
 class TokenCopies:
     """Says which rows are copies of which token."""
 
-    tokens_R: Tensor
-    """The token of each row."""
+    tokens: Tensor
+    """The token of each row, [R]."""
     places: Tensor
     """The rows of each token: [N, K] if all have equally many, and else [R], one token after the other."""
-    counts_N: Tensor | None = None
-    """The number of each token's rows, if it varies."""
+    counts: Tensor | None = None
+    """The number of each token's rows, [N], if it varies."""
 
     def spread(self, x_ND: Tensor) -> Tensor:
         """Return the rows, [R, D]."""
@@ -47,7 +47,8 @@ class TokenCopies:
 class SortedChoices:
     """One row for each choice of a token, sorted by what is chosen: an expert, or a rank."""
 
-    chosen_R: Tensor
+    chosen: Tensor
+    """What each row has chosen, [R]."""
     of_tokens: TokenCopies
     of_choices: TokenCopies
     """The same rows as copies of the N x K choices, such as of their weights."""
@@ -75,13 +76,13 @@ class SortedChoices:
 def _sum_of_rows(rows_RD: Tensor, copies: TokenCopies) -> Tensor:
     """Return the sum of each token's rows, with one pass over them."""
     rows_RD = rows_RD.detach().contiguous()
-    if copies.counts_N is None:
+    if copies.counts is None:
         if copies.places.shape[1] == 1:
             return rows_RD.index_select(0, copies.places[:, 0])
         return nn.functional.embedding_bag(copies.places, rows_RD, mode="sum")
     if not len(rows_RD):
-        return rows_RD.new_zeros(len(copies.counts_N), rows_RD.shape[1])
-    starts_N = copies.counts_N.cumsum(0) - copies.counts_N
+        return rows_RD.new_zeros(len(copies.counts), rows_RD.shape[1])
+    starts_N = copies.counts.cumsum(0) - copies.counts
     return nn.functional.embedding_bag(copies.places, rows_RD, starts_N, mode="sum")
 
 
@@ -89,7 +90,7 @@ class _Spread(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_ND: Tensor, copies: TokenCopies) -> Tensor:
         ctx.copies = copies
-        return x_ND.index_select(0, copies.tokens_R)
+        return x_ND.index_select(0, copies.tokens)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
@@ -99,7 +100,7 @@ class _Spread(torch.autograd.Function):
 class _Collect(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, y_RD: Tensor, copies: TokenCopies) -> Tensor:
-        ctx.tokens_R = copies.tokens_R
+        ctx.tokens_R = copies.tokens
         return _sum_of_rows(y_RD, copies)
 
     @staticmethod
@@ -141,12 +142,13 @@ class ExpertPlacement:
         ranks_NP = torch.arange(self.ranks.size, device=x_ND.device).expand_as(travels_NP)
         copies = SortedChoices.among(ranks_NP, travels_NP, sum(sent)).of_tokens
         routing = torch.cat((weights_NK.float(), chosen_NK.float()), 1)
-        x_MD, routing = _Dispatch.apply(route, copies.spread(x_ND), copies.spread(routing))
+        x_MD, routing = _Exchange.apply(route, copies.spread(x_ND), copies.spread(routing))
         weights_MK, chosen_MK = routing.chunk(2, 1)
         chosen_MK = chosen_MK.detach().int()
         # 3. Compute, and send the sums back.
         y_MD = compute(x_MD, SortedChoices.among(chosen_MK, _is_in(chosen_MK, self.own), sum(rows)), weights_MK)
-        return copies.collect(_Combine.apply(route, y_MD))
+        (returned,) = _Exchange.apply(route.back, y_MD)
+        return copies.collect(returned)
 
 
 def _is_in(chosen: Tensor, experts: range) -> Tensor:
@@ -177,33 +179,14 @@ class _Route:
         return arrived
 
 
-class _Dispatch(torch.autograd.Function):
-    """Sends tokens to their experts' ranks.
-
-    Activation checkpointing computes a block again when a saved tensor is first read, and only up to the last one. A
-    rank without rows may save none for its experts. So this saves one, which keeps the calls of all ranks in one order.
-    """
+class _Exchange(torch.autograd.Function):
+    """Sends rows along a route, and their gradients back. It saves nothing, so a recomputation may end before it."""
 
     @staticmethod
     def forward(ctx: Any, route: _Route, *tensors: Tensor) -> tuple[Tensor, ...]:
         ctx.route = route
-        ctx.save_for_backward(tensors[0].new_empty(0))
         return route.exchange(*tensors)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        _ = ctx.saved_tensors
         return None, *ctx.route.back.exchange(*gradients)
-
-
-class _Combine(torch.autograd.Function):
-    """Returns results to their tokens' ranks. It saves nothing, so a recomputation may end before it."""
-
-    @staticmethod
-    def forward(ctx: Any, route: _Route, y_MD: Tensor) -> Tensor:
-        ctx.route = route
-        return route.back.exchange(y_MD)[0]
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[None, Tensor]:
-        return None, ctx.route.exchange(gradients[0])[0]
