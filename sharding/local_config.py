@@ -139,6 +139,11 @@ class LocalConfig:
         return self.data_parallel * self.context_parallel
 
     @property
+    def slices(self) -> int:
+        """Number of ranks that together hold the stage once."""
+        return self.expert_parallel * self.tensor_parallel
+
+    @property
     def full_size_gpus(self) -> int:
         """Number of GPUs that must have room for the largest rank. Unequal tensor shares stand for unequal GPUs."""
         return self.world_size // self.tensor_parallel if self.tensor_shares else self.world_size

@@ -194,7 +194,10 @@ def stage_memory(
     sums = codec_sums(run.model, stage, run.codec)
     snapshots = train.local_snapshot_interval > 0
     spares_disk = layout.has_holders and run.averaging.has_local_steps
-    duties = Duties(True, replicas, run.averaging, snapshots, checkpoints, checks, sums, spares_disk, only_holds)
+    may_grow = layout.max_replicas > 1 or layout.spares > 0
+    duties = Duties(
+        True, replicas, run.averaging, snapshots, checkpoints, checks, sums, spares_disk, only_holds, may_grow
+    )
     return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu, duties=duties)
 
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
-from orchestrator.planning.machines.box import Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.known_cards import GPUS, GpuName, bus_of, card_of, training_flops, usable_gib
 from orchestrator.planning.machines.participant import PlannedParticipant
+from sharding.plan.splits import Degrees
 
 LLAMA_8B = ("model.preset=8b", "model.vocab_size=128256", "train.seq_len=8192")
 QWEN_7B = (

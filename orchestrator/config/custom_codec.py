@@ -99,8 +99,6 @@ def _check_ends(config: RunConfig, has_ends: str) -> None:
     for local in variants(config.local).values():
         if local.zero_stage == 3 or local.tensor_parallel > 1:
             raise ConfigError(f"{has_ends}, which work neither with local.zero_stage=3 nor with tensor parallelism.")
-        if local.context_parallel > 1:
-            raise ConfigError(f"{has_ends}, which need whole sequences: use local.data_parallel, not context_parallel.")
     for boundary in range(config.layout.stages - 1):
         format_ = message_format(codec.at(boundary), sized_model(config), Direction.FORWARD)
         if 0 < format_.basis_channels < model.boundary_width:

@@ -8,7 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.local_config import SPLITS, LocalConfig
-from sharding.plan.tensor_split import check_tensor_parallel
+from sharding.plan.splits import MODEL_CHECKS
 from sharding.zero.deepspeed_config import check_conflicts, check_values
 
 
@@ -38,10 +38,16 @@ def check_local(config: RunConfig) -> None:
                 f"train.microbatch_size={sequences} cannot be split over {splits} ranks, because each needs a "
                 f"sequence: set train.microbatch_size={local.row_ranks}, or use fewer ranks."
             )
-        try:
-            check_tensor_parallel(model, local.tensor_parallel)
-        except ValueError as error:
-            raise ConfigError(f"{key}.tensor_parallel={local.tensor_parallel}: {error}") from None
+        for name, check_model in MODEL_CHECKS.items():
+            try:
+                check_model(model, getattr(local, name))
+            except ValueError as error:
+                raise ConfigError(f"{key}.{name}={getattr(local, name)}: {error}") from None
+        if config.train.seq_len < local.context_parallel and not config.train.auto_seq_len:
+            raise ConfigError(
+                f"train.seq_len={config.train.seq_len} cannot be split over {key}.context_parallel="
+                f"{local.context_parallel} ranks, because each needs a token: use at most {config.train.seq_len} ranks."
+            )
         if len(local.tensor_shares) > most_ranks:
             raise ConfigError(
                 f"{key}.tensor_shares has {len(local.tensor_shares)} numbers, but no participant has this many tensor "

@@ -14,6 +14,7 @@ from orchestrator.config.roster import invited_roster
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.migrations.rosters import has_fixed_defaults
 from sharding.codecs.formats import codec_method
+from sharding.local_config import SPLITS
 from sharding.plan.steering import CHECKPOINT_INTERVAL, MODEL_SHARE, SNAPSHOT_INTERVAL
 
 COMPUTE_TYPE = "local.dtype"
@@ -23,7 +24,8 @@ STAGES = "layout.stages"
 REPLICAS = "layout.replicas"
 RANKS = "local.data_parallel"
 ZERO_STAGE = "local.zero_stage"
-OF_THE_LAYOUT = (STAGES, REPLICAS, RANKS, ZERO_STAGE, MODEL_SHARE)
+OF_THE_SPLIT = (*(f"local.{name}" for name in SPLITS), "local.sequence_parallel", ZERO_STAGE)
+OF_THE_LAYOUT = (STAGES, REPLICAS, *OF_THE_SPLIT, MODEL_SHARE)
 
 
 def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> list[str]:
@@ -50,7 +52,15 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
         keys += OF_THE_LAYOUT
     elif command == "train" and site.starts_all and not is_open:
         keys.append(MODEL_SHARE)  # it follows the stages, also if the run has to use fewer
+        if _has_any_split(config, given):
+            keys += OF_THE_SPLIT
     return [key for key in keys if key not in given]
+
+
+def _has_any_split(config: RunConfig, given: Collection[str]) -> bool:
+    """Whether a config that names its stages says nothing about ranks. One that names both is taken as it is."""
+    names_ranks = any(f"local.{name}" in given for name in SPLITS) or config.local.overrides
+    return not (names_ranks or config.layout.has_holders) and config.ray.address != SLURM
 
 
 def _has_any_layout(config: RunConfig, given: Collection[str]) -> bool:

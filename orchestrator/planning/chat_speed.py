@@ -27,6 +27,7 @@ from sharding.config import ModelConfig
 from sharding.plan.flops import forward_flops
 from sharding.plan.frozen_sizes import held_bytes, unpacking_bytes
 from sharding.plan.partition import StageSpec, whole_stage
+from sharding.plan.rank_share import chosen_experts
 
 # Assumed for a device whose memory's bandwidth is not known.
 USUAL_GPU_BYTES_PER_S = 500e9
@@ -143,8 +144,7 @@ def _experts(model: ModelConfig, stage: StageSpec) -> tuple[int, int, list[int]]
     if model.generic is None:
         return 0, 0, []
     matrices = [one for layer in stage.layers for one in model.generic.kind(layer).matrices if one.experts]
-    config = model.generic.config.get("text_config") or model.generic.config
-    chosen = config.get("num_experts_per_tok") or config.get("top_k_experts") or 1
+    chosen = chosen_experts(model)
     return max((one.experts for one in matrices), default=0), chosen, [one.size // one.experts for one in matrices]
 
 

@@ -10,10 +10,11 @@ from functools import partial
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participants_file import ParticipantEntry, SiteEntry, site_machines
 from orchestrator.planning.offers import Cut, DeclaredOffer
 from orchestrator.planning.run_plan import RunPlan, run_tokens
+from sharding.plan.splits import Degrees
 
 UNLIMITED_BYTES = 1 << 50
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.run_plan import RunPlan
+from sharding.plan.splits import Degrees
 
 DAY_S = 86_400
 

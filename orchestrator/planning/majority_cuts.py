@@ -17,7 +17,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.limits import Bound, bound_of
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import time_shares
 from orchestrator.planning.majorities.holdings import HoldingSearch, majority_of, members
 from orchestrator.planning.majorities.parts import LabBox, Seats
@@ -28,6 +27,7 @@ from orchestrator.planning.run_plan import TOLERANCE
 from orchestrator.telemetry.format.text import share
 from orchestrator.telemetry.incidents.incident import all_names
 from sharding.plan.layer_shares import LayerShares, stage_layers
+from sharding.plan.splits import Degrees
 
 _CODECS = ("dense", "quantized")
 """They keep nothing at a boundary, so the boundaries can move."""

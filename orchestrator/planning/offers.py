@@ -29,7 +29,7 @@ from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.layouts.search import ClosedPlacements, simulated_layouts
 from orchestrator.planning.layouts.site_placement import balanced
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.known_cards import (
     GEFORCE_SHARE,
     PRODUCT_SHARE,
@@ -44,6 +44,7 @@ from orchestrator.planning.two_stages import MUCH_FASTER
 from sharding.config import LayoutConfig
 from sharding.packages import installer
 from sharding.plan.partition import StageSpec, is_within, share
+from sharding.plan.splits import Degrees
 from sharding.pretrained.access import check_access, room_for_weights
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.published import has_bitsandbytes
@@ -232,7 +233,7 @@ def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str]
     """Return the config with the open settings chosen for these machines; see `fitting.py`."""
     machines = _machines(config, offers)
     train = config.train
-    rows = train.rows_together * config.local.data_parallel
+    rows = train.rows_together * config.local.row_ranks
     config = with_type(config, machines, given)
 
     def seconds(one: RunConfig) -> float:
@@ -379,7 +380,7 @@ class _LabForecasts(LayoutForecasts):
         if self._stages not in (0, layout.stages) or wanted.layers_per_stage not in ([], list(layout.layers)):
             return False
         train = self._config.train
-        rows = train.rows_together * self._config.local.data_parallel  # the config must stay valid for its own degrees
+        rows = train.rows_together * self._config.local.row_ranks  # the config must stay valid for its own degrees
         if layout.microbatch_size != train.microbatch_size and layout.microbatch_size % rows:
             return False
         return layout.replicas >= wanted.replicas and self._planner.is_allowed(

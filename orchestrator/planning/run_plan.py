@@ -18,7 +18,7 @@ from orchestrator.planning.layouts.open_forecasts import OpenForecasts, forecast
 from orchestrator.planning.layouts.placement import Groups
 from orchestrator.planning.layouts.search import find_layouts, has_layout
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
-from orchestrator.planning.machines.box import DEGREES, Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.steps.connections import HomeConnection
@@ -40,6 +40,7 @@ from sharding.codecs.formats import Direction, codec_method, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
 from sharding.config import CodecConfig
 from sharding.plan.partition import partition
+from sharding.plan.splits import DEGREES, Degrees
 
 LARGER_STEPS = 4
 MUCH_FASTER = 1.5

@@ -1,4 +1,4 @@
-"""How the data parallel ranks of a participant add up their gradients, given their spare memory. No torch.
+"""How the ranks that hold the same slices add up their gradients, given their spare memory. No torch.
 
 `estimate_memory` gives the least that a shard needs: a rank then keeps its part of the sum, and gradients travel to it
 in buckets during every backward pass. A rank that has room for the whole sum keeps that instead, and the ranks exchange
@@ -15,6 +15,7 @@ from sharding.plan.frozen_sizes import weight_bytes
 from sharding.plan.optimizer_traits import table_parameters
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import largest_matrix
+from sharding.plan.rank_share import rank_share
 
 FP32 = 4
 MIN_BUCKET = 1 << 22
@@ -56,11 +57,11 @@ def gradient_sums(
     ranks = local.copies
     if ranks == 1:
         return GradientSums(is_whole=True)
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
-    values = round(trained_parameters(model, stage) * share) + codec_values
+    share = rank_share(model, stage, local)
+    values = round(trained_parameters(model, stage) * share.trained) + codec_values
     part = -(-values // ranks)
     # The least memory has a place for a copy of a rank's piece of one parameter, and for the update's blocks.
-    largest = min(part, round(largest_parameter(model, stage) * share))
+    largest = min(part, round(largest_parameter(model, stage) * share.dense))
     largest_bucket = -(-values // FEWEST_BUCKETS)
     smallest_bucket = max(1, min(MIN_BUCKET, largest_bucket), largest // BUCKET_COPIES)
     bucket_bytes = BUCKET_COPIES * FP32
@@ -70,7 +71,7 @@ def gradient_sums(
         bucket = max(smallest_bucket, min(affordable, largest_bucket))
         return GradientSums(bucket=bucket, nbytes=bucket_bytes * (bucket - smallest_bucket))
     size = 2 if local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16" else FP32
-    weights = round(weight_bytes(model, stage, size, on_gpu=on_gpu).parameters * share)
+    weights = round(weight_bytes(model, stage, size, on_gpu=on_gpu).parameters * share.weights)
     if _may_keep_weights(local) and rest_of_sum + weights <= room:
         return GradientSums(is_whole=True, keeps_weights=True, nbytes=rest_of_sum + weights)
     return GradientSums(is_whole=True, nbytes=rest_of_sum)

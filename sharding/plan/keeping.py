@@ -67,7 +67,7 @@ def planned_keeping(
 ) -> Keeping:
     """Return what each of the microbatches in flight keeps on a card with this `room_on_card`, for any `local`."""
     sizes = TokenBytes.of(model, stage, local, work)
-    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    tokens = local.rank_tokens(work.sequences, work.tokens)
     if not local.activation_checkpointing:
         return Keeping(sizes.layers, offloads=False)
     if local.activation_checkpointing != "auto":

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 
 from sharding.architecture import LayerCosts
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.local_config import LocalConfig
+from sharding.local_config import SPLITS, LocalConfig
 from sharding.plan.frozen_sizes import GPU_TILE, tile_bytes, weight_bytes
 from sharding.plan.gradient_sums import largest_parameter
 from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.optimizer_traits import ema_values, outer_traits, table_parameters, traits
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import adapted_matrices, largest_matrix
-from sharding.plan.tensor_split import held_share
+from sharding.plan.rank_share import expert_share, rank_share, table_share
 
 FP32 = 4
 """Bytes of a value."""
@@ -122,6 +122,14 @@ class Duties:
     """Whether it provides states from memory, and leaves the rest of a slow write on its disk."""
     only_holds: bool = False
     """Whether it never takes a step of its own. It then computes only disputed passes."""
+    may_get_replicas: bool = False
+    """Whether a stage that has only one replica may get more."""
+
+    @property
+    def exports_gradient(self) -> bool:
+        """Whether the gradient is needed in the order of whole parameters. Otherwise slices stay on their ranks."""
+        has_readers = self.checks or self.codec_values > 0 or self.averaging.has_local_steps
+        return self.replicas > 1 or self.may_get_replicas or has_readers
 
 
 @dataclass(frozen=True)
@@ -148,7 +156,7 @@ class MemoryParts:
 
 @dataclass(frozen=True)
 class MemoryEstimate:
-    """What one shard needs at most; the largest one, if the tensor parallel ranks are unequal."""
+    """What one shard needs at most; the largest one, if the ranks hold unequal slices."""
 
     machine: MemoryParts
     """What the shard needs in the machine's memory."""
@@ -174,15 +182,16 @@ def estimate_memory(
     """
     local = local.for_device()
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
-    ranks = local.data_parallel
+    ranks = local.copies
     size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
-    share = held_share(model, local.tensor_weights)
+    shares = rank_share(model, stage, local)
+    share = shares.dense
     offloads = local.offload != "none"
     trained = trained_parameters(model, stage)
     weights = weight_bytes(model, stage, size, on_gpu=on_gpu)
-    values = round(trained * share)
-    held = round(weights.parameters / size * share)
-    frozen = round(weights.frozen * share)
+    values = round(trained * shares.trained)
+    held = round(weights.parameters / size * shares.weights)
+    frozen = round(weights.frozen * shares.weights)
     part = FP32 * values // ranks
     inner = traits(optimizer)
     ends = table_parameters(model, stage)
@@ -192,11 +201,12 @@ def estimate_memory(
     if inner.is_custom:  # each rank has the state of some whole parameters
         own_moments = FP32 * moments // local.world_size
     else:
-        own_moments = round(inner.other_state * FP32) * round((trained - matrices) * share) // (ranks if zero else 1)
+        elementwise = round(ends * share) if inner.orthogonalizes else values
+        own_moments = round(inner.other_state * FP32) * elementwise // (ranks if zero else 1)
     # The EMA is divided as the master weights are. With local steps, it is beside the start weights.
     ema = FP32 * ema_values(optimizer, model, stage)
     common_ema = ema if duties.averaging.has_local_steps else 0
-    own_moments += round((ema - common_ema) * share) // (ranks if zero else 1)
+    own_moments += round((ema - common_ema) * shares.trained) // (ranks if zero else 1)
     state = MemoryParts(
         master_weights=part if is_bf16 or offloads else 0,  # else the parameters are their own
         optimizer_state=own_moments,
@@ -204,8 +214,10 @@ def estimate_memory(
     partitions = MemoryParts(parameters=size * held // ranks + frozen if zero == 3 else 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
     largest = largest_parameter(model, stage)
+    puts_together = local.slices > 1 and (duties.exports_gradient or (zero == 0 and ranks > 1))
     update = FP32 * (
-        (local.tensor_parallel > 1) * trained // local.world_size  # the slices, put together
+        puts_together * trained // local.world_size
+        + round(trained * shares.replicated) // (ranks * local.expert_parallel)  # their sums
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
         + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
     )
@@ -262,7 +274,7 @@ def estimate_memory(
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
     if on_gpu and trained >= COMPILED_FROM and duties.averaging.bits < 16 and local.world_size == 1:
         machine = _sum(machine, MemoryParts(averaging=round(trained * (duties.averaging.bits + 0.25) / 8)))  # its codes
-    machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * share), activations=waiting))
+    machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * table_share(local)), activations=waiting))
     # The sums are a part of the average, and the processor corrects a copy of the tables.
     machine = _sum(machine, MemoryParts(averaging=learned // local.world_size, working=2 * learned))
     if offloads:
@@ -290,10 +302,11 @@ def nvlink_bytes(ranks: int) -> int:
 
 
 def _outside_torch(local: LocalConfig) -> int:
-    """Return what CUDA and NCCL take on a GPU. The groups are all ranks, and those of a tensor and of a slice."""
-    is_split = local.tensor_parallel > 1
-    groups = (local.world_size > 1) + is_split + (is_split and local.data_parallel > 1)
-    return GPU_CONTEXT + groups * _COMMUNICATOR
+    """Return what CUDA and NCCL take on a GPU. Kinds of split with the same members share one group."""
+    data, expert, context, tensor = (frozenset([name] if getattr(local, name) > 1 else []) for name in SPLITS)
+    groups = {tensor, expert, context, data | context, expert | tensor, data | expert | context}
+    groups.add(data | expert | context | tensor)
+    return GPU_CONTEXT + sum(map(bool, groups)) * _COMMUNICATOR
 
 
 def _average_on_card(model: ModelConfig, trained: int, duties: Duties) -> int:
@@ -357,7 +370,7 @@ def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, w
     """
     if not local.activation_checkpointing:
         return 0
-    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    tokens = local.rank_tokens(work.sequences, work.tokens)
     block = 1 << (tokens * size * model.boundary_width - 1).bit_length()
     if stage.head:
         return (len(stage.layers) + FINAL_NORM_COPIES) * block
@@ -368,17 +381,19 @@ def _gpu_temporaries(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, share: float, size: int
 ) -> float:
     """Return what a pass takes besides the activations. The loss has ended when the blocks' backward passes begin."""
-    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    tokens = local.rank_tokens(work.sequences, work.tokens)
     block = tokens * max(_blocks_bytes(model, stage, local, work, share, size, on_gpu=True), default=0)
     records = work.weights_apart and not (model.lora_rank or local.activation_checkpointing)
     backward = block * (BLOCK_GRADIENTS + records * RECORDED_SHARE * len(stage.layers))
     backward += tile_bytes(model, size, on_gpu=True)
     if model.generic and not model.lora_rank:  # one matrix of all experts: its gradient, or the copy that stacks it
         tensors = (one for layer in stage.layers for one in model.generic.kind(layer).matrices)
-        backward += size * max((one.size for one in tensors if one.experts), default=0)
+        backward += size * max(
+            (one.size * expert_share(one.experts, local) for one in tensors if one.experts), default=0
+        )
     if not stage.head:
         return backward
-    logits = chunk_tokens(tokens, model.vocab_size, model.hidden_size) * model.vocab_size * share
+    logits = chunk_tokens(tokens, model.vocab_size, model.hidden_size) * model.vocab_size * table_share(local)
     is_fetched = local.zero_stage == 3 and local.offload != "none"
     has_tiles = model.frozen != "model" and (size == FP32 or is_fetched)
     tile = has_tiles * size * min(GPU_TILE, model.vocab_size * model.hidden_size)
@@ -388,7 +403,7 @@ def _gpu_temporaries(
 
 def largest_block_bytes(model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int) -> int:
     """Return the most that a block keeps of one token on a GPU, if its values have `size` bytes."""
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
+    share = rank_share(model, stage, local).dense
     return max(_blocks_bytes(model, stage, local, work, share, size, on_gpu=True), default=0)
 
 
@@ -404,11 +419,30 @@ def _blocks_bytes(
 ) -> list[int]:
     """Return what each block of a stage keeps of one token: as it was measured, or by the built-in decoder's
     formula."""
+    has_masks = local.context_parallel == 1  # otherwise documents attend one by one
     measured = [
-        one.kept(work.tokens, is_bf16=size < FP32) + size * _mask_values(model, one, work.tokens)
-        for one in model.measured(stage.layers)
+        costs.kept(work.tokens, is_bf16=size < FP32) + has_masks * size * _mask_values(model, costs, work.tokens)
+        for costs in model.measured(stage.layers)
     ]
-    return measured or [_block_bytes(model, local, share, size, on_gpu=on_gpu)] * len(stage.layers)
+    if model.generic and local.tensor_parallel > 1:
+        norms = _norm_bytes(model, stage, size)
+        measured = [round(share * block + (1 - share) * min(block, norms)) for block in measured]
+    blocks = measured or [_block_bytes(model, local, share, size, on_gpu=on_gpu)] * len(stage.layers)
+    if local.context_parallel == 1:
+        return blocks
+    exchanged = round(size * model.num_heads * share * model.head_size)  # attention's output is kept on both sides
+    return [block + exchanged for block in blocks]
+
+
+def _norm_bytes(model: ModelConfig, stage: StageSpec, size: int) -> int:
+    """Return what a layer of transformers keeps of a token for the norms of the residual stream, which no rank splits.
+
+    Each has its input in fp32, the normalised values, and its output.
+    """
+    assert model.generic is not None
+    tensors = model.generic.kind(stage.first_layer).tensors
+    norms = sum(tensor.shape == (model.hidden_size,) and tensor.path.endswith("weight") for tensor in tensors)
+    return norms * (FP32 + 2 * size) * model.hidden_size
 
 
 def _mask_values(model: ModelConfig, costs: LayerCosts, tokens: int) -> int:
@@ -427,6 +461,8 @@ def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int
     heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
     columns = round(model.intermediate_size * share)
     values = norms + heads * model.head_size * share + 4 * columns
+    if local.context_parallel > 1:  # ranks that read the same key head each have it
+        values += 2 * max(0.0, local.context_parallel - kv_heads * share) * model.head_size
     if model.mask_documents:
         # Documents need the angles of each token. Where they attend one by one, that also keeps a copy of the output.
         values += (model.num_heads * share + 2 * FP32 / size) * model.head_size
@@ -449,7 +485,7 @@ def _activations(
 ) -> int:
     """Return the bytes that microbatches in flight keep for their backward pass. The last stage has one at a time, but
     others may wait for their weight gradients there."""
-    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    tokens = local.rank_tokens(work.sequences, work.tokens)
     flying = 1 if stage.head else _with_graphs(local, work)
     size = 2 if is_bf16 else FP32
     layers = len(stage.layers)
@@ -467,7 +503,7 @@ def _activations(
         kept = flying * sum(blocks) + layers * (work.in_flight - flying) * recorded
     if not (stage.head or (local.activation_checkpointing and on_gpu)):  # the others keep their input and output
         kept += (work.in_flight - flying) * 2 * size * model.boundary_width
-    logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head and not on_gpu else 0
+    logits = LOGIT_COPIES * FP32 * round(model.vocab_size * table_share(local)) if stage.head and not on_gpu else 0
     return tokens * kept + chunk_tokens(tokens, model.vocab_size, model.hidden_size) * logits
 
 

@@ -20,6 +20,7 @@ from sharding.plan.memory import MAX_GATHERED, Microbatches
 from sharding.plan.optimizer_traits import table_parameters, traits
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import block_matrices
+from sharding.plan.rank_share import chosen_experts, layer_experts, rank_share, table_share
 from sharding.zero.deepspeed_config import PREFETCH_SIZE
 
 PARAMETER_GROUPS = 2
@@ -43,8 +44,8 @@ class RankTraffic:
 
     sums: GradientSums
     """Whether the whole sum fits, and the memory that the choice takes."""
-    tensor_microbatch: Traffic = Traffic()
-    """The activations and their gradients of tensor parallelism, for each microbatch. The passes wait for these."""
+    activations: Traffic = Traffic()
+    """What tensor, expert and context parallel ranks exchange for each microbatch. The passes wait for these."""
     data_microbatch: Traffic = Traffic()
     """Buckets of gradients, and the weights that ZeRO 3 gathers, for each microbatch. They travel beside the passes."""
     step: Traffic = Traffic()
@@ -64,11 +65,13 @@ def rank_traffic(
     on_gpu: bool = True,
     codec_values: int = 0,
     recomputed_blocks: int | None = None,
+    exports_gradient: bool = False,
 ) -> RankTraffic:
     """Return the traffic of a stage's busiest rank.
 
     `room`, `on_gpu` and `codec_values` are those of `gradient_sums`. `recomputed_blocks` is the number of blocks that
-    are computed twice: by default all with `local.activation_checkpointing`, and else none.
+    are computed twice: by default all with `local.activation_checkpointing`, and else none. For `exports_gradient`,
+    see `Duties`.
     """
     sums = gradient_sums(model, stage, local, room, on_gpu=on_gpu, codec_values=codec_values)
     if local.world_size == 1:
@@ -77,12 +80,16 @@ def rank_traffic(
     zero = max(2, local.zero_stage) if size < FP32 else local.zero_stage
     if recomputed_blocks is None:
         recomputed_blocks = len(stage.layers) if local.recomputes else 0
-    ranks = local.data_parallel
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
-    values = trained_parameters(model, stage) * share
+    ranks = local.copies
+    share = rank_share(model, stage, local)
+    values = trained_parameters(model, stage) * share.trained
     others = (ranks - 1) / ranks
     microbatch = Traffic()
-    step = _update(model, stage, optimizer, local, zero)
+    step = _update(model, stage, optimizer, local, zero, exports_gradient or codec_values > 0)
+    if share.replicated:  # each element goes to the rank that adds it, and its sum to all ranks that update it
+        replicated = round(trained_parameters(model, stage) * share.replicated)
+        one_way = _all_to_all(model, stage, replicated, replicated / ranks * (1 - 1 / local.world_size))
+        step += one_way + one_way
     if ranks > 1 and sums.is_whole:
         step += Traffic(1, round(FP32 * (values + codec_values) * others))
     elif ranks > 1:  # a bucket has a call for each rank that keeps some of it
@@ -91,7 +98,7 @@ def rank_traffic(
     if ranks > 1 and zero in (1, 2):
         step += Traffic(PARAMETER_GROUPS, round(size * values * others))
     elif ranks > 1 and zero == 3:
-        held = weight_bytes(model, stage, size, on_gpu=on_gpu).parameters * share / size
+        held = weight_bytes(model, stage, size, on_gpu=on_gpu).parameters * share.weights / size
         calls = min(math.ceil(held / PREFETCH_SIZE), len(stage.layers) * len(block_matrices(model)) + 2)
         gather = Traffic(calls, round(size * held * others))
         if sums.keeps_weights:
@@ -100,18 +107,55 @@ def rank_traffic(
             microbatch += gather if 2 * held <= MAX_GATHERED else gather + gather
     if codec_values:
         step += Traffic(1, FP32 * codec_values)
-    tensor = _tensor_parallel(model, stage, local, work, size, recomputed_blocks)
-    return RankTraffic(sums, tensor, microbatch, step, _hash(model, stage, local, zero))
+    activations = activation_traffic(model, stage, local, work, size, recomputed_blocks)
+    return RankTraffic(sums, activations, microbatch, step, _hash(model, stage, local, zero))
+
+
+def activation_traffic(
+    model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int, recomputed_blocks: int
+) -> Traffic:
+    """Return what the passes of a microbatch wait for, if their values have `size` bytes."""
+    tokens = local.rank_tokens(work.sequences, work.tokens)
+    passes = 2 + recomputed_blocks / max(1, len(stage.layers))
+    return (
+        _tensor_parallel(model, stage, local, tokens, size, recomputed_blocks)
+        + _expert_parallel(model, stage, local, tokens * size, passes)
+        + _context_parallel(model, stage, local, tokens * size, passes)
+    )
+
+
+def _expert_parallel(
+    model: ModelConfig, stage: StageSpec, local: LocalConfig, channel_bytes: int, passes: float
+) -> Traffic:
+    """In each pass, a token travels to every rank that has one of its experts, and back. Routers count as uniform."""
+    ranks = local.expert_parallel
+    if ranks == 1:
+        return Traffic()
+    exchanges = 2 * passes * sum(layer_experts(model, layer) > 0 for layer in stage.layers)
+    destinations = (ranks - 1) * (1 - (1 - 1 / local.slices) ** chosen_experts(model))
+    return Traffic(round(exchanges), round(exchanges * destinations * channel_bytes * model.hidden_size))
+
+
+def _context_parallel(
+    model: ModelConfig, stage: StageSpec, local: LocalConfig, channel_bytes: int, passes: float
+) -> Traffic:
+    """In each pass, one all-to-all brings a rank its heads of all tokens, and another returns attention's output."""
+    ranks = local.context_parallel
+    if ranks == 1:
+        return Traffic()
+    share = table_share(local)
+    heads = 2 * model.num_heads * share + 2 * max(model.num_kv_heads * share, ranks)
+    layers = passes * len(stage.layers)
+    return Traffic(round(2 * layers), round(layers * heads * model.head_size * channel_bytes * (ranks - 1) / ranks))
 
 
 def _tensor_parallel(
-    model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int, recomputed_blocks: int
+    model: ModelConfig, stage: StageSpec, local: LocalConfig, tokens: int, size: int, recomputed_blocks: int
 ) -> Traffic:
     """A block has two all-reduces in each pass. A recomputation ends before its second one."""
     ranks = local.tensor_parallel
     if ranks == 1:
         return Traffic()
-    tokens = -(-work.sequences // local.data_parallel) * work.tokens
     gather_bytes = tokens * model.hidden_size * size * (ranks - 1) / ranks
     if not local.sequence_parallel:
         all_reduces = 4 * len(stage.layers) + recomputed_blocks + stage.embedding + stage.head
@@ -121,7 +165,9 @@ def _tensor_parallel(
     return Traffic(halves + stage.embedding, round((halves + 2 * stage.embedding) * gather_bytes))
 
 
-def _update(model: ModelConfig, stage: StageSpec, optimizer: OptimizerConfig, local: LocalConfig, zero: int) -> Traffic:
+def _update(
+    model: ModelConfig, stage: StageSpec, optimizer: OptimizerConfig, local: LocalConfig, zero: int, exports: bool
+) -> Traffic:
     """Return what brings the sum into the common order, and the average from there to the ranks that update."""
     trained = trained_parameters(model, stage)
     inner = traits(optimizer)
@@ -131,25 +177,24 @@ def _update(model: ModelConfig, stage: StageSpec, optimizer: OptimizerConfig, lo
         whole = trained
     elif inner.orthogonalizes:
         whole = trained - table_parameters(model, stage)
-    total = _moved(model, stage, local, trained, local.tensor_parallel) if local.tensor_parallel > 1 else Traffic()
+    is_replicated = zero == 0 and local.copies > 1
+    stays_sliced = local.slices > 1 and not (exports or is_replicated)
+    total = Traffic() if stays_sliced else _moved(model, stage, local, trained, local.slices)
     to_owner = _all_to_all(model, stage, whole, whole / local.world_size)  # at worst, a rank owns none of its part
-    total += to_owner + to_owner if inner.is_custom and (zero or local.tensor_parallel > 1) else to_owner
-    if zero == 0 and local.data_parallel > 1:  # every rank gets everything
+    total += to_owner + to_owner if inner.is_custom and (zero or local.slices > 1) else to_owner
+    if is_replicated:  # every rank gets everything
         bucket = update_bucket(trained, largest_parameter(model, stage))
         return total + Traffic(math.ceil(trained / bucket) + local.world_size - 1, FP32 * trained)
-    return total + to_owner + _moved(model, stage, local, trained - whole, _ways(local, zero))
+    ways = (local.copies if zero == 3 else 1) * (1 if stays_sliced else local.slices)
+    return total + to_owner + _moved(model, stage, local, trained - whole, ways)
 
 
 def _hash(model: ModelConfig, stage: StageSpec, local: LocalConfig, zero: int) -> Traffic:
-    if zero == 0 and local.tensor_parallel == 1:
+    if zero == 0 and local.slices == 1:
         return Traffic()
     digests = Traffic(1)
-    return digests + _moved(model, stage, local, trained_parameters(model, stage), _ways(local, zero))
-
-
-def _ways(local: LocalConfig, zero: int) -> int:
-    """Return among how many ranks the master weights of a typical parameter are divided."""
-    return local.world_size if zero == 3 else local.tensor_parallel
+    ways = local.world_size if zero == 3 else local.slices
+    return digests + _moved(model, stage, local, trained_parameters(model, stage), ways)
 
 
 def _moved(model: ModelConfig, stage: StageSpec, local: LocalConfig, values: int, ways: int) -> Traffic:

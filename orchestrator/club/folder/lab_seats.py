@@ -18,15 +18,15 @@ from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.head import stored_head
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_plan
-from orchestrator.planning.machines.box import DEGREES, Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
 from orchestrator.run.slurm.job import node_count, node_number
-from sharding.local_config import LocalConfig
-from sharding.plan.tensor_split import check_tensor_parallel
+from sharding.local_config import SPLITS, LocalConfig
+from sharding.plan.splits import DEGREES, MODEL_CHECKS, Degrees, allowed_ranks
 
 
 def labs_plan(config: RunConfig, offers: Sequence[Offer], cut: Cut) -> LabsPlan | None:
@@ -70,7 +70,7 @@ def _best_degrees(config: RunConfig, box: Box, planned: Degrees) -> Degrees | No
         return (
             degrees.cards,
             degrees.offload == planned.offload,
-            degrees.tensor_parallel == planned.tensor_parallel,
+            all(getattr(degrees, name) == getattr(planned, name) for name in MODEL_CHECKS),
             degrees.zero_stage == planned.zero_stage,
         )
 
@@ -108,7 +108,7 @@ def seated(
     if _has_several_nodes(notice.labs.seats, name):  # `with_own_seats` finds a node for each
         cards = seat.cards
     elif seat.on_gpu and local.wants_cards:
-        has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
+        has_own_ranks = any(name in chosen for name in SPLITS)
         needed = local.world_size if has_own_ranks else seat.degrees.cards
         cards = _usable_cards(config, seat, name, needed, measure(), local)
     else:
@@ -116,7 +116,9 @@ def seated(
 
     degrees: Degrees | None = seat.degrees
     if notice.serves:  # one card may be too small for a stage that ZeRO has spread over all
-        ranks = local.tensor_parallel if "tensor_parallel" in chosen else _most_tensor_ranks(config, cards)
+        ranks = max(allowed_ranks(config.model, "tensor_parallel", cards))
+        if "tensor_parallel" in chosen:
+            ranks = local.tensor_parallel
         degrees = Degrees(tensor_parallel=ranks)
     elif cards != seat.cards or any(getattr(local, one) != getattr(seat.degrees, one) for one in chosen):
         degrees = _best_degrees(config, Box(cards, math.inf).keeping(Degrees.of(local), chosen), seat.degrees)
@@ -151,7 +153,7 @@ def with_seat_devices(
         return own if "local.device" in given else replace(own, local=replace(own.local, device="cpu"))
     free = measure()
     chosen = chosen_degrees(given)
-    has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
+    has_own_ranks = any(name in chosen for name in SPLITS)
     here = [cut[folder.name] for cut in all_seats if folder.name in cut and not _has_several_nodes(cut, folder.name)]
     if here and plan.cuts and club.notice.in_training is not None:
         largest = max(here, key=lambda seat: seat.degrees.cards)
@@ -162,7 +164,7 @@ def with_seat_devices(
     cards = len(free.gpus)  # `seated` uses all that the job has
     offload = own.local.offload if "offload" in chosen else seat.degrees.offload
     threads = max(1, own.local.threads * own.local.world_size // cards)
-    local = replace(own.local, tensor_parallel=1, data_parallel=cards, offload=offload, threads=threads)
+    local = replace(own.local.unsplit(cards), offload=offload, threads=threads)
     return replace(own, local=local)
 
 
@@ -231,20 +233,10 @@ def _with_fewer(config: RunConfig, seat: SeatPlan, free: FreeMemory) -> str:
     degrees = _best_degrees(config, Box(len(free.gpus), math.inf), seat.degrees) if free.gpus else None
     if degrees is None:
         return ""
-    return (
-        f" Or add local.tensor_parallel={degrees.tensor_parallel} local.data_parallel={degrees.data_parallel} to it, "
-        "which is slower, and works if the stage fits into fewer GPUs."
-    )
-
-
-def _most_tensor_ranks(config: RunConfig, cards: int) -> int:
-    for ranks in range(cards, 1, -1):
-        try:
-            check_tensor_parallel(config.model, ranks)
-        except ValueError:
-            continue
-        return ranks
-    return 1
+    names = ["tensor_parallel", "data_parallel"]
+    names += [name for name in SPLITS if name not in names and getattr(degrees, name) > 1]
+    settings = " ".join(f"local.{name}={getattr(degrees, name)}" for name in names)
+    return f" Or add {settings} to it, which is slower, and works if the stage fits into fewer GPUs."
 
 
 def degrees_text(degrees: Degrees) -> str:

@@ -11,8 +11,8 @@ from pydantic import Field
 from actors.membership.view import Member
 from actors.steps.consensus.schema import ADDED
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
-from orchestrator.planning.machines.box import Degrees
 from sharding.local_config import Ranks
+from sharding.plan.splits import Degrees
 
 AUTOMATIC = ("activation_checkpointing", "compile")
 """The `local` settings that a plan can leave to each machine, by the value `auto`."""

@@ -18,9 +18,9 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.machines.box import DEGREES, Degrees
 from orchestrator.planning.machines.participants_file import SPEEDS, ParticipantEntry, SiteEntry, read_sites
 from orchestrator.run.participants.names import person_group
+from sharding.plan.splits import DEGREES, Degrees
 
 MAX_BOXES = 64
 MAX_FILE_BYTES = 4 << 20

@@ -52,11 +52,11 @@ from orchestrator.config.loading import chosen_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.tickets import Ticket
 from orchestrator.planning.declared import declared_offers
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
+from sharding.plan.splits import Degrees
 
 INVITED = "invited.txt"
 """The file in the folder `DECLARED` that has the name of each lab on a line, the host's first."""

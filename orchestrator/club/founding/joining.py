@@ -52,10 +52,10 @@ from orchestrator.config.sources import from_arguments, with_whole_values
 from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import CORES_A_CARD
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
+from sharding.plan.splits import Degrees
 from sharding.pretrained.hub import is_model_source
 
 SCRIPT = "my-runs/slurm.sbatch"

@@ -10,30 +10,20 @@ from typing import NamedTuple
 
 from actors.shards.memory_fit import stage_memory, without_bf16
 from actors.steps.pipeline.schedules import schedule_of
-from orchestrator.planning.layouts.card_work import BUS_BYTES_PER_S
 from orchestrator.planning.layouts.host_time import ROWS_S, inner_step_s
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Box, Degrees
+from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import Card, PlannedParticipant
-from orchestrator.planning.steps.planned_step import allreduce_share
-from sharding.codecs.gradient_layout import codec_sums
-from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
-from sharding.plan.gradient_sums import gradient_sums
-from sharding.plan.keeping import Keeping, planned_keeping, room_on_card
+from sharding.plan.keeping import Keeping, room_on_card
 from sharding.plan.memory import MemoryEstimate, Microbatches, nvlink_bytes
 from sharding.plan.partition import StageSpec
-from sharding.plan.presets import matrix_parameters
-from sharding.plan.rank_traffic import Traffic, rank_traffic
+from sharding.plan.rank_traffic import activation_traffic
+from sharding.plan.split_times import expert_weight_bytes, handicap, launch_s, row_speedup, split_times
+from sharding.plan.splits import Degrees
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
-CALL_S = 40e-6
-"""An all-reduce of eight bytes between eight RTX 4090 (github.com/NVIDIA/nccl/issues/1530)."""
-BACKWARD_SHARE = 2 / 3
-"""Gradients travel beside this part of a microbatch's kernels. ZeRO 3 also gathers weights beside the rest."""
-WORTH_ANOTHER_WAY = 1.02
-"""Offload, further tensor parallel ranks and ZeRO 3 must make a box this much faster."""
 ANY_ROOM = 1e18
 _MEMORY_MARGIN = 0.01
 """What CUDA reports differs between drivers, and a box whose cards just lack room for their sums is much slower."""
@@ -102,7 +92,8 @@ class BoxCosts:
         self._schedule = schedule_of(self._run.train)
         self._local = cache(self._local_with)
         self._train = cache(self._train_with)
-        self._layout = cache(partial(replace, self._run.layout))
+        # Degrees are chosen before the replicas are known, so they have room for the gradient that replicas average.
+        self._layout = cache(partial(replace, self._run.layout, max_replicas=max(2, self._run.layout.max_replicas)))
 
     @cached_property
     def _known(self) -> defaultdict[tuple[object, ...], _Known]:
@@ -141,9 +132,7 @@ class BoxCosts:
         microbatches = self._sequences / sequences
 
         def cost_s(use: BoxUse) -> float:
-            degrees = use.degrees
-            complications = (degrees.offload != "none") + (degrees.tensor_parallel > 1) + (degrees.zero_stage == 3)
-            return (microbatches * use.microbatch_s + use.step_s) * WORTH_ANOTHER_WAY**complications
+            return (microbatches * use.microbatch_s + use.step_s) * handicap(use.degrees)
 
         # Estimating memory takes long, so the ways are tried in the order of a bound, and only while that may win.
         if sequences not in known.hoped:
@@ -161,12 +150,11 @@ class BoxCosts:
         return best or next(iter(hoped), None) or self._hoped(stage, machine, Degrees(), sequences)
 
     def _hoped(self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, sequences: int) -> BoxUse:
-        """Return a lower bound of the times: nothing is recomputed, and the bus has only the blocks' all-reduces."""
+        """Return a lower bound of the times: nothing is recomputed, and the bus has only the activations."""
         assert machine.box is not None
-        model = self._run.model
-        ranks = degrees.tensor_parallel
-        tokens = -(-sequences // degrees.data_parallel) * self._costs.seq_len
-        bus_s = 4 * len(stage.layers) * allreduce_share(ranks) * tokens * model.hidden_size * 2 / machine.box.bus
+        local = self._local(degrees, machine.has_bf16)
+        work = Microbatches(sequences, self._costs.seq_len, 1)
+        bus_s = activation_traffic(self._run.model, stage, local, work, 2, 0).nbytes / machine.box.bus
         kernels_s = self._kernels_s(stage, machine, degrees, sequences, Keeping(len(stage.layers), offloads=False))
         return BoxUse(degrees, kernels_s + bus_s, bus_s, 0.0)
 
@@ -209,10 +197,14 @@ class BoxCosts:
         assert machine.box is not None
         costs = self._costs
         cost = costs.without_memory(stage)
-        own = -(-sequences // degrees.data_parallel)
-        share = degrees.tensor_parallel / machine.box.cards / _imbalance(costs.model, degrees.tensor_parallel)
+        local = self._local(degrees, machine.has_bf16)
+        own = -(-sequences // local.row_ranks)
+        share = row_speedup(costs.model, stage, local, costs.seq_len) / machine.box.cards
         if (card := machine.card) is None or not costs.is_counted:
-            return own * costs.seq_len * cost.flops / (share * machine.flops) + cost.microbatch_s
+            seconds = own * costs.seq_len * cost.flops / (share * machine.flops) + launch_s(costs.model, stage, local)
+            if card is not None:
+                seconds += expert_weight_bytes(costs.model, stage, local) * machine.box.cards / card.bytes_per_s
+            return seconds
         rates = Card(share * card.flops, share * card.fp32_flops, share * card.bytes_per_s)
         return max(costs.card_work(stage, keeping, own).seconds(rates), cost.microbatch_s)
 
@@ -249,34 +241,16 @@ class BoxCosts:
     ) -> BoxUse:
         """Return the times of a box whose cards need at least `on_card` bytes each."""
         assert machine.box is not None
-        bus = machine.box.bus
-        run = self._run
-        model = run.model
         local = self._local(degrees, machine.has_bf16)
+        run = replace(self._run, local=local)
         room = room_on_card(_usable_bytes(machine), on_card)
         work = Microbatches(load.sequences, run.train.seq_len, load.held)
-        codec_values = codec_sums(model, stage, run.codec)
-        sums = gradient_sums(model, stage, local, room, codec_values=codec_values)
-        keeping = planned_keeping(model, stage, local, work, room - sums.nbytes)
-        recomputed = len(stage.layers) - keeping.blocks
-        traffic = rank_traffic(
-            model, stage, run.optimizer, local, work, room, codec_values=codec_values, recomputed_blocks=recomputed
-        )
-
-        def seconds(calls: Traffic) -> float:
-            return calls.calls * CALL_S + calls.nbytes / bus if bus < math.inf else 0.0
-
-        kernels_s = self._kernels_s(stage, machine, degrees, load.sequences, keeping)
-        rank_parameters = self._costs.parameters(stage) / local.world_size
-        beside_s = seconds(traffic.data_microbatch)
-        if local.zero_stage == 3 and local.offload != "none":  # both passes fetch the rank's weights from the host
-            beside_s += 2 * 2 * rank_parameters / BUS_BYTES_PER_S
-        hidden_s = kernels_s * (1.0 if local.zero_stage == 3 else BACKWARD_SHARE)
-        bus_s = seconds(traffic.tensor_microbatch) + max(0.0, beside_s - hidden_s)
-        step_s = seconds(traffic.step) + rank_parameters * inner_step_s(replace(run, local=local))
-        own_tokens = -(-load.sequences // local.data_parallel) * run.train.seq_len
-        host_s = ROWS_S * own_tokens * self._costs.without_memory(stage).sent
-        return BoxUse(degrees, kernels_s + bus_s + host_s, bus_s, step_s, seconds(traffic.step), on_card, fits=True)
+        kernels_s = partial(self._kernels_s, stage, machine, degrees, load.sequences)
+        times = split_times(run, stage, work, room, machine.box.bus, kernels_s, exports_gradient=True)
+        step_s = times.step_bus_s + self._costs.parameters(stage) / local.world_size * inner_step_s(run)
+        host_s = ROWS_S * local.rank_tokens(load.sequences, run.train.seq_len) * self._costs.without_memory(stage).sent
+        microbatch_s = times.kernels_s + times.bus_s + host_s
+        return BoxUse(degrees, microbatch_s, times.bus_s, step_s, times.step_bus_s, on_card, fits=True)
 
 
 _choices = lru_cache(maxsize=256)(Box.choices)
@@ -297,11 +271,3 @@ def _usable_bytes(machine: PlannedParticipant) -> float:
 def _memory(run: Sections, stage: StageSpec, machine: PlannedParticipant) -> MemoryEstimate:
     """Return what a job checks at its start. Every lab writes checkpoints."""
     return stage_memory(run, stage, on_gpu=True, checkpoints=machine.is_lab)
-
-
-def _imbalance(model: ModelConfig, ranks: int) -> float:
-    """Return the work of the busiest tensor parallel rank over the mean, since a rank gets whole heads."""
-    if model.num_heads % ranks == 0:
-        return 1.0
-    attention = 1 - 3 * model.hidden_size * model.intermediate_size / matrix_parameters(model)
-    return 1 + attention * (math.ceil(model.num_heads / ranks) * ranks / model.num_heads - 1)

@@ -17,6 +17,7 @@ from sharding.config import ModelConfig
 from sharding.plan.keeping import Keeping
 from sharding.plan.partition import StageSpec
 from sharding.plan.presets import matrix_parameters
+from sharding.plan.split_times import HOST_BYTES_PER_S
 
 DOCUMENT_TOKENS = 860
 """With `model.mask_documents`, the mean token is assumed to lie in a document of this length, as in web text."""
@@ -42,8 +43,6 @@ RECEIVER_PRODUCTS = 3
 ROUNDING_BYTES = 60
 """The bytes that any other codec moves for each channel. This is assumed, not counted."""
 
-BUS_BYTES_PER_S = 22e9
-"""PCIe 4 with 16 lanes."""
 ATTENTION_SHARE = 0.63
 """Attention is assumed to reach this share of the speed of large matrix products."""
 
@@ -66,7 +65,7 @@ class CardWork:
         """Return how long it takes. Kernels run one after the other, and copies beside them on their own stream."""
         products_s = (self.product_flops + self.attention_flops / ATTENTION_SHARE) / card.flops
         kernels_s = products_s + self.fp32_flops / card.fp32_flops + self.other_bytes / card.bytes_per_s
-        return max(kernels_s, self.offloaded_bytes / BUS_BYTES_PER_S)
+        return max(kernels_s, self.offloaded_bytes / HOST_BYTES_PER_S)
 
 
 def is_counted(model: ModelConfig) -> bool:

@@ -30,7 +30,7 @@ from orchestrator.planning.layouts.placement import Floats, Groups, Placement, P
 from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.layouts.state_times import StateTimes
-from orchestrator.planning.machines.box import Box, Degrees, local_with
+from orchestrator.planning.machines.box import Box, local_with
 from orchestrator.planning.machines.participant import PlannedParticipant, Site
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, PipelineTimes, StageReplica
@@ -46,6 +46,7 @@ from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec, is_within, share
+from sharding.plan.splits import Degrees
 from sharding.train_config import TrainConfig
 
 HANDLING_S = 0.004

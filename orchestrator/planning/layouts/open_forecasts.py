@@ -37,7 +37,7 @@ from orchestrator.planning.layouts.forecasts import (
 from orchestrator.planning.layouts.host_time import FLOWING_ROUND_S, flowing_average_s, inner_step_s
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Degrees, local_with
+from orchestrator.planning.machines.box import local_with
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps import churn
 from orchestrator.planning.steps.connections import HomeConnection
@@ -57,6 +57,7 @@ from sharding.local_config import LocalConfig
 from sharding.plan.memory import FP32, MemoryEstimate
 from sharding.plan.optimizer_traits import common_values, ema_values, traits
 from sharding.plan.partition import StageSpec
+from sharding.plan.splits import Degrees
 from sharding.train_config import TrainConfig
 
 CHECK_BYTES = 2

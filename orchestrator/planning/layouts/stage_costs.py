@@ -28,7 +28,6 @@ from sharding.codecs.formats import (
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
-from sharding.plan.frozen_sizes import experts_in_a_group
 from sharding.plan.keeping import Keeping, TokenBytes, planned_keeping, room_on_card
 from sharding.plan.memory import FP32, Microbatches
 from sharding.plan.optimizer_traits import traits
@@ -40,6 +39,7 @@ from sharding.plan.partition import (
     share,
     trained_parameters,
 )
+from sharding.plan.split_times import launch_s
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
@@ -78,12 +78,6 @@ HOST_LEARNING_S = 2.8 / 0.64e12
 """For each FLOP of that, the host still works this long. It was measured at a width of 1,536."""
 UNPACKING = {"int8": 1.1, "int6": 1.2, "published": 1.2, "nf4": 3083 / 2413}
 """Passes through quantised weights take this much longer. That of NF4 is torchtune's LoRA over its QLoRA."""
-BLOCK_S = 0.0015
-"""Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
-EXPERT_PRODUCT_S = 0.00022
-"""The same for one matrix of a group of experts."""
-TRAINED_EXPERT_S = 10e-6
-"""What each trained expert adds to that. With a GPU's grouped kernel, it is half as much."""
 
 
 def mean_round_steps(config: RunConfig) -> float:
@@ -350,18 +344,9 @@ class StageCosts:
             gpu_memory=0.0,
             sent=float(sent),
             received=float(both - sent),
-            microbatch_s=BLOCK_S * len(stage.layers) + self._experts_s(stage),
+            microbatch_s=launch_s(self.model, stage, self.sections.local.unsplit()),
             averaged=self.parameters(stage),
         )
-
-    def _experts_s(self, stage: StageSpec) -> float:
-        """Return the time to start the experts' products. Trained ones are one group, and frozen ones several."""
-        if (architecture := self.model.generic) is None:
-            return 0.0
-        experts = [one for layer in stage.layers for one in architecture.kind(layer).matrices if one.experts]
-        if not self.model.lora_rank:
-            return sum(EXPERT_PRODUCT_S + TRAINED_EXPERT_S * one.experts for one in experts)
-        return EXPERT_PRODUCT_S * sum(-(-one.experts // experts_in_a_group(math.prod(one.shape))) for one in experts)
 
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len

@@ -2,40 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from sharding.config import ModelConfig
-from sharding.local_config import LocalConfig, LocalOverride, OffloadPlace, Ranks, ZeroStage
-from sharding.plan.tensor_split import check_tensor_parallel
-
-
-@dataclass(frozen=True)
-class Degrees:
-    """The `local` settings that say how the cards of a participant share its stage."""
-
-    tensor_parallel: Ranks = 1
-    data_parallel: Ranks = 1
-    sequence_parallel: bool = False
-    zero_stage: ZeroStage = 1
-    offload: OffloadPlace = "none"
-
-    @staticmethod
-    def of(local: LocalConfig) -> Degrees:
-        """Return those of a participant's settings."""
-        return Degrees(**{name: getattr(local, name) for name in DEGREES})
-
-    @property
-    def cards(self) -> int:
-        """The number of cards that compute."""
-        return self.tensor_parallel * self.data_parallel
-
-    def applied_to(self, local: LocalConfig) -> LocalConfig:
-        """Return a participant's settings with these degrees."""
-        return replace(local, **vars(self))
-
-
-DEGREES = tuple(field.name for field in fields(Degrees))
+from sharding.local_config import LocalConfig, LocalOverride
+from sharding.plan.splits import DEGREES, MODEL_CHECKS, Degrees, cuts_rows_needlessly, divides_rows, model_splits
 
 
 @dataclass(frozen=True)
@@ -45,7 +18,7 @@ class Box:
     cards: int
     bus: float
     """The bytes/s of their collective calls, in each direction: the bus bandwidth of nccl-tests."""
-    written: Degrees = Degrees()
+    written: Degrees = field(default_factory=Degrees)
     kept: frozenset[str] = frozenset()
     """The names of the `written` degrees that a plan may not change."""
 
@@ -57,37 +30,32 @@ class Box:
         """Return the degrees that `train` accepts for microbatches of this many sequences, the simplest first."""
         kept = {name: getattr(self.written, name) for name in self.kept}
         found: dict[Degrees, None] = {}
-        for tensor in self._tensor_degrees():
-            data = kept.get("data_parallel") or _most_data_ranks(self.cards // tensor, sequences, rows_together)
-            splits_tokens = tensor > 1 and not model.block  # a custom block needs whole sequences
+        chooses_copies = kept.keys().isdisjoint(("data_parallel", "context_parallel"))
+        kept_ranks = math.prod(kept.get(name, 1) for name in MODEL_CHECKS)
+        for split in model_splits(model, self.cards, kept):
+            ranks = split.cards // split.data_parallel
+            if self.cards % ranks and ranks != kept_ranks:
+                continue
+            options = [kept["data_parallel"]] if "data_parallel" in kept else range(self.cards // ranks, 0, -1)
+            with_data = (replace(split, data_parallel=data) for data in options)
+            widest = next((degrees for degrees in with_data if _has_rows(degrees, sequences, rows_together)), None)
+            if widest is None or (chooses_copies and cuts_rows_needlessly(widest, sequences, rows_together)):
+                continue
             for offload in ("none", "cpu"):
-                for zero_stage in (1, 3) if data > 1 else (1,):
-                    degrees = replace(Degrees(tensor, data, splits_tokens, zero_stage, offload), **kept)
-                    if degrees.cards <= self.cards and _is_accepted(degrees, model, sequences, rows_together):
-                        found[degrees] = None
-        return sorted(found, key=lambda one: (one.offload != "none", one.tensor_parallel, one.zero_stage))
-
-    def _tensor_degrees(self) -> list[int]:
-        if "tensor_parallel" in self.kept:
-            return [self.written.tensor_parallel]
-        return [ranks for ranks in range(1, self.cards + 1) if self.cards % ranks == 0]
+                for zero_stage in (1, 3) if widest.data_parallel * widest.context_parallel > 1 else (1,):
+                    found[replace(replace(widest, zero_stage=zero_stage, offload=offload), **kept)] = None
+        return sorted(found, key=_complexity)
 
 
-def _most_data_ranks(cards: int, sequences: int, rows_together: int) -> int:
-    ranks = max(1, min(cards, sequences))
-    while ranks > 1 and rows_together > 1 and sequences % (ranks * rows_together):
-        ranks -= 1
-    return ranks
+def _complexity(degrees: Degrees) -> tuple[int, ...]:
+    return degrees.offload != "none", degrees.cards // degrees.data_parallel, degrees.zero_stage
 
 
-def _is_accepted(degrees: Degrees, model: ModelConfig, sequences: int, rows_together: int) -> bool:
-    try:
-        check_tensor_parallel(model, degrees.tensor_parallel)
-    except ValueError:
-        return False
-    if rows_together > 1 and sequences % (degrees.data_parallel * rows_together):
-        return False
-    return degrees.data_parallel <= sequences
+def _has_rows(degrees: Degrees, sequences: int, rows_together: int) -> bool:
+    """Whether each rank gets a sequence. Single sequences need not divide evenly."""
+    if rows_together > 1:
+        return divides_rows(degrees, sequences, rows_together)
+    return degrees.data_parallel * degrees.expert_parallel <= sequences
 
 
 def local_with(local: LocalConfig, stages: Sequence[Sequence[Degrees]]) -> LocalConfig:

@@ -230,15 +230,18 @@ def _participants(plan: RunPlan) -> Table:
 
 def _boxes(plan: RunPlan) -> Table:
     """Return how the cards of each box share its stage, and what they wait for their bus."""
-    table = _table("node", "tensor", "data", "ZeRO", "offload", "Gbit/s", "bus waits", "each GPU", "main memory", gap=1)
     boxes = [figures for figures in participant_figures(plan.best, plan) if figures.degrees]
+    splits = ["tensor", "data"]
+    splits += [
+        kind for kind in ("expert", "context") if any(getattr(box.degrees, f"{kind}_parallel") > 1 for box in boxes)
+    ]
+    table = _table("node", *splits, "ZeRO", "offload", "Gbit/s", "bus waits", "each GPU", "main memory", gap=1)
     for box in boxes[:MAX_PARTICIPANTS]:
         degrees = box.degrees
         assert degrees is not None and box.main_memory_gib is not None
         table.add_row(
             Text(shorten(box.name, 16)),
-            str(degrees.tensor_parallel),
-            str(degrees.data_parallel),
+            *(str(getattr(degrees, f"{kind}_parallel")) for kind in splits),
             str(degrees.zero_stage),
             degrees.offload,
             f"{box.bus_gbps:,.0f}" if box.bus_gbps else "",

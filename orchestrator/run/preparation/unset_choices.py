@@ -9,7 +9,7 @@ from dataclasses import replace
 from orchestrator.artifacts.saved.changed_settings import saved_values
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.unset import COMPILE, COMPUTE_TYPE, STAGES, WIRE_TYPE
+from orchestrator.config.unset import COMPILE, COMPUTE_TYPE, RANKS, STAGES, WIRE_TYPE
 from orchestrator.run.checkpoints.resume import chosen_checkpoint
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.preparation.gpu_defaults import gpu_lines, with_gpu_defaults, with_stored_choices
@@ -37,7 +37,7 @@ def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[
     keeps_types = bool(stored) and config.site.starts_all  # among several sites, the checkpoint may be another's
     if keeps_types:
         config = with_stored_choices(config, stored)
-    chooses_layout = STAGES in config.checkpoint.unset
+    chooses_layout = STAGES in config.checkpoint.unset or RANKS in config.checkpoint.unset
     chooses_types = not keeps_types and any(
         key in config.checkpoint.unset for key in (COMPUTE_TYPE, WIRE_TYPE, COMPILE)
     )
@@ -50,7 +50,8 @@ def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[
             config = with_gpu_defaults(config, cluster)
         if chooses_layout:
             config, why = with_layout(config, cluster)
-            say(why)
+            if why:
+                say(why)
         config = with_room_for_snapshots(config, cluster, say)
     for line in gpu_lines(config):
         say(line)

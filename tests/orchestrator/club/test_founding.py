@@ -20,10 +20,10 @@ from orchestrator.club.founding.hosting import _as_hashed
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.joining import slurm_seats
 from orchestrator.run.local.join_lock import only_join
+from sharding.plan.splits import Degrees
 from tests.orchestrator.club.labs import CARDS, CPU, FOUNDING, TWO_RANKS, Labs, code_in, is_ready, write_plans
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,11 @@ from orchestrator.club.switching import job_nodes
 from orchestrator.club.switching.job_nodes import Node, checked_nodes, placement
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.slurm import retries
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.local_config import LocalConfig
+from sharding.plan.splits import Degrees
 from tests.orchestrator.club.labs import CPU, FOUNDING, write_plans
 from tests.orchestrator.club.test_cuts import CUTS, FOUR
 

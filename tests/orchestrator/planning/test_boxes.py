@@ -8,13 +8,15 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.planning.layouts.box_costs import CALL_S, BoxCosts
+from orchestrator.planning.layouts.box_costs import BoxCosts
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Box, Degrees, local_with
+from orchestrator.planning.machines.box import Box, local_with
 from orchestrator.planning.machines.known_cards import GPUS, bus_of, card_of, training_flops
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.local_config import LocalConfig, LocalOverride
+from sharding.plan.split_times import CALL_S
+from sharding.plan.splits import Degrees
 
 RUN = ["model.preset=8b", "model.vocab_size=128256", "local.dtype=auto", "train.seq_len=4096"]
 RUN += ["train.microbatch_size=8", "train.num_microbatches=128", "codec.name=quantized"]
@@ -65,10 +67,9 @@ def test_a_free_bus_makes_a_box_as_fast_as_its_cards_together():
     assert eight.microbatch_s == pytest.approx(one.microbatch_s)
 
 
-def test_cards_on_pcie_split_the_layers_only_if_a_microbatch_has_too_few_sequences():
+def test_cards_on_pcie_split_the_sequences_only_if_a_microbatch_has_too_few_sequences():
     assert use(box()).degrees == Degrees(data_parallel=8)
-    short = use(box(), sequences=4).degrees
-    assert (short.tensor_parallel, short.data_parallel, short.sequence_parallel) == (2, 4, True)
+    assert use(box(), sequences=4).degrees == Degrees(data_parallel=4, context_parallel=2)
 
 
 def test_a_box_offloads_what_its_cards_cannot_hold_if_it_has_the_main_memory():

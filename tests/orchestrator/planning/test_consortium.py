@@ -23,7 +23,6 @@ from orchestrator.planning.lab_jobs import lab_jobs
 from orchestrator.planning.lab_needs import lab_needs
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.limits import Resource, bound_of
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Offer, chosen_cut, cut_stages
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.queue_gain import planned_cuts
@@ -32,6 +31,7 @@ from orchestrator.planning.text.sentences import best_settings, notes
 from sharding.plan.gradient_sums import gradient_sums
 from sharding.plan.keeping import room_on_card
 from sharding.plan.partition import share
+from sharding.plan.splits import Degrees
 from sharding.sections import Sections
 from tests.orchestrator.planning.printed import printed
 

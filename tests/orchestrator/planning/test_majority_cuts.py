@@ -14,11 +14,11 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participants_file import ParticipantEntry, SiteEntry
 from orchestrator.planning.majority_cuts import majority_cuts, share_lines
 from sharding.plan.layer_shares import stage_layers
 from sharding.plan.presets import embedding_parameters, head_parameters, layer_parameters
+from sharding.plan.splits import Degrees
 
 pytestmark = pytest.mark.slow
 

@@ -176,7 +176,7 @@ def test_the_plan_has_the_calls_and_bytes_of_a_step_and_the_host_waits_for_none(
     results = on_gpus(counted_step, cases, ranks=2)
     for (local, optimizer, share), *ranks in zip(cases, *results, strict=True):
         plan = rank_traffic(DEEP, MIDDLE, optimizer, local, WORK, room=share * 1e10)
-        planned = sum([plan.tensor_microbatch, plan.data_microbatch] * MICROBATCHES, plan.step)
+        planned = sum([plan.activations, plan.data_microbatch] * MICROBATCHES, plan.step)
         for calls, nbytes, waits in ranks:
             assert calls == pytest.approx(planned.calls, rel=0.2, abs=1), (local, optimizer.name, share)
             assert nbytes == pytest.approx(planned.nbytes, rel=0.01), (local, optimizer.name, share)

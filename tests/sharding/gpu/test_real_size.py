@@ -9,13 +9,13 @@ import pytest
 from actors.shards.memory_fit import most_in_flight, participant_memory
 from orchestrator.config.loading import given_keys, load
 from orchestrator.planning.declared import declared_offers
-from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participants_file import read_sites
 from orchestrator.planning.majority_cuts import majority_cuts
 from orchestrator.planning.offers import chosen_cut
 from sharding.plan.keeping import planned_keeping, room_on_card
 from sharding.plan.memory import Microbatches
 from sharding.plan.rank_traffic import rank_traffic
+from sharding.plan.splits import Degrees
 from tests.sharding.gpu.hollow.real_size import RUNS, lab_spec
 from tests.sharding.gpu.test_hollow_card import card
 
