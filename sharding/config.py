@@ -150,6 +150,8 @@ class PretrainedFacts:
     """The `LayerCosts` of such a model's kinds of layers, one after the other."""
     sublayers: str = field(default="", repr=False)
     """What tensor parallelism splits in such a model's layers; see `sharding.sublayers`."""
+    splits_tokens: bool | None = None
+    """Whether context parallel ranks can divide such a model's rows. Empty: it has not been tried."""
     transformers_version: str = ""
     """The version of transformers that all machines of such a run must have, without its last number."""
 

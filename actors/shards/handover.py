@@ -3,6 +3,9 @@
 Each rank reads its rows of the inputs, and writes its rows of the results to their place in one file. So the control
 process neither cuts nor joins anything. A rank keeps no view of that memory: an engine stashes its inputs, and the
 file serves another message as soon as the job is done.
+
+A context parallel rank may read and write only its tokens of the *activations*. These are the arrays [B, T, ...] with
+three dimensions that a message begins with.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import mmap
 import os
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from itertools import batched
 
 import numpy as np
 
@@ -25,23 +29,53 @@ _ALIGNMENT = 64
 
 
 @dataclass(frozen=True)
+class RankPart:
+    """What one rank has of a message."""
+
+    rows: range
+    tokens: range | None = None
+    """Its tokens of the activations; None for all."""
+    all_tokens: int = 0
+
+    def tokens_of(self, tensors: Sequence[Array]) -> list[range | None]:
+        """Return its tokens of each of a message's tensors."""
+        activations = _count_activations(tensors)
+        return [self.tokens if number < activations else None for number in range(len(tensors))]
+
+    def of(self, tensors: tuple[Array, ...]) -> tuple[Array, ...]:
+        """Return views of its part of the tensors."""
+        rows = (tensor[self.rows.start : self.rows.stop] for tensor in tensors)
+        return tuple(map(_with_tokens, rows, self.tokens_of(tensors), strict=True))
+
+
+def _count_activations(tensors: Sequence[Array]) -> int:
+    return next((number for number, tensor in enumerate(tensors) if tensor.ndim != 3), len(tensors))
+
+
+def _with_tokens(rows: Array, tokens: range | None) -> Array:
+    return rows if tokens is None else rows[:, tokens.start : tokens.stop]
+
+
+@dataclass(frozen=True)
 class SharedRows:
-    """Says where a contiguous array is, and stands in its place."""
+    """Says where a contiguous array is, and stands in its place, or in that of some of its tokens."""
 
     file: int
     """The index of its file among those that come with the call."""
     offset: int
     dtype: str
     shape: tuple[int, ...]
+    tokens: range | None = None
 
     @property
     def nbytes(self) -> int:
-        """The size of the array."""
+        """The size of the array with all its tokens."""
         return math.prod(self.shape) * np.dtype(self.dtype).itemsize
 
     def view_of(self, memory: Array) -> Array:
         """Return the array, given the bytes of its file."""
-        return memory[self.offset : self.offset + self.nbytes].view(self.dtype).reshape(self.shape)
+        rows = memory[self.offset : self.offset + self.nbytes].view(self.dtype).reshape(self.shape)
+        return _with_tokens(rows, self.tokens)
 
 
 @dataclass(frozen=True)
@@ -58,7 +92,7 @@ class RankTensors:
     """What one rank gets in the place of its tensors. Its methods are called in the rank's process."""
 
     tensors: tuple[Array | SharedRows, ...]
-    rows: range
+    part: RankPart
     all_rows: int
     files: int
     """The number of descriptors that come with it."""
@@ -71,20 +105,20 @@ class RankTensors:
 
     def write(self, result: JobResult, descriptors: Sequence[int]) -> JobResult | WrittenResult:
         """Write the tensors of a result into their file. It stays as it is if that is not possible or worth it."""
-        is_whole = len(self.rows) == self.all_rows
-        has_rows = all(tensor.shape[:1] == (len(self.rows),) for tensor in result.tensors)
+        rows = self.part.rows
+        is_whole = len(rows) == self.all_rows
+        has_rows = all(tensor.shape[:1] == (len(rows),) for tensor in result.tensors)
         if not (self.has_result_file and (is_whole or has_rows)):
             return result
-        # All ranks come to the same layout, since only the number of their rows differs.
+        # All ranks come to the same layout, since only the number of their rows and tokens differs.
         places = []
         end = 0
-        for tensor in result.tensors:
-            row_bytes = tensor.itemsize * math.prod(tensor.shape[1:])
+        for tensor, tokens in zip(result.tensors, self.part.tokens_of(result.tensors), strict=True):
+            shape = tensor.shape if tokens is None else (len(tensor), self.part.all_tokens, *tensor.shape[2:])
+            row_bytes = tensor.itemsize * math.prod(shape[1:])
             start = end + -end % _ALIGNMENT
-            places.append(
-                SharedRows(self.files - 1, start + self.rows.start * row_bytes, tensor.dtype.str, tensor.shape)
-            )
-            end = start + (tensor.nbytes if is_whole else self.all_rows * row_bytes)
+            places.append(SharedRows(self.files - 1, start + rows.start * row_bytes, tensor.dtype.str, shape, tokens))
+            end = start + (places[-1].nbytes if is_whole else self.all_rows * row_bytes)
         if end < MIN_SHARED:
             return result
         with contextlib.suppress(OSError):  # the disk of a temporary file may be full
@@ -96,14 +130,25 @@ class RankTensors:
 
 
 def _read(descriptor: int, place: SharedRows) -> Array:
-    data = np.empty(place.nbytes, np.uint8)
+    if place.tokens is None:
+        data = np.empty(place.nbytes, np.uint8)
+        _fill(data, descriptor, place.offset)
+        return data.view(place.dtype).reshape(place.shape)
+    rows, all_tokens, width = place.shape
+    token_bytes = place.nbytes // (rows * all_tokens)
+    data = np.empty((rows, len(place.tokens) * token_bytes), np.uint8)
+    for row, own in enumerate(data):
+        _fill(own, descriptor, place.offset + (row * all_tokens + place.tokens.start) * token_bytes)
+    return data.view(place.dtype).reshape(rows, len(place.tokens), width)
+
+
+def _fill(data: Array, descriptor: int, offset: int) -> None:
     done = 0
     while done < len(data):
-        count = os.preadv(descriptor, [data[done:].data], place.offset + done)
+        count = os.preadv(descriptor, [data[done:].data], offset + done)
         if not count:
             raise OSError("the shared memory ends before its tensor")
         done += count
-    return data.view(place.dtype).reshape(place.shape)
 
 
 def _write(descriptor: int, place: SharedRows, tensor: Array) -> None:
@@ -115,8 +160,15 @@ def _write(descriptor: int, place: SharedRows, tensor: Array) -> None:
         return
     lead = place.offset % mmap.ALLOCATIONGRANULARITY
     flags = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)  # saves a page fault for every 4 KiB
-    memory = mmap.mmap(descriptor, lead + tensor.nbytes, flags, offset=place.offset - lead)
-    np.copyto(np.ndarray(tensor.shape, tensor.dtype, memory, lead), tensor)
+    memory = mmap.mmap(descriptor, lead + place.nbytes, flags, offset=place.offset - lead)
+    np.copyto(_with_tokens(np.ndarray(place.shape, tensor.dtype, memory, lead), place.tokens), tensor)
+
+
+def _joined_tokens(parts: Sequence[tuple[Array, ...]]) -> tuple[Array, ...]:
+    """Return the tensors of some rows, given those of each rank that has a part of their tokens."""
+    count = _count_activations(parts[0])
+    activations = [np.concatenate([part[number] for part in parts], 1) for number in range(count)]
+    return (*activations, *parts[0][count:])
 
 
 class Handover:
@@ -128,36 +180,44 @@ class Handover:
         self._places = [find_shared(tensor) for tensor in tensors]
         self._result_file = result_file
 
-    def for_rank(self, rows: range, *, returns: bool) -> tuple[RankTensors, list[int]]:
-        """Return what a rank gets, and the descriptors that go with it. Only one rank `returns` the same rows."""
+    def for_rank(self, part: RankPart, *, returns: bool) -> tuple[RankTensors, list[int]]:
+        """Return what a rank gets, and the descriptors that go with it. Only one rank `returns` the same part."""
         descriptors = list(dict.fromkeys(place[0] for place in self._places if place is not None))
         parts: list[Array | SharedRows] = []
-        for tensor, place in zip(self._tensors, self._places, strict=True):
-            part = tensor[rows.start : rows.stop]
+        for tensor, place, tokens in zip(self._tensors, self._places, part.tokens_of(self._tensors), strict=True):
+            rows = tensor[part.rows.start : part.rows.stop]
             if place is None:
-                parts.append(part)
+                parts.append(_with_tokens(rows, tokens))
             else:
                 descriptor, offset = place
-                offset += tensor[: rows.start].nbytes
-                parts.append(SharedRows(descriptors.index(descriptor), offset, part.dtype.str, part.shape))
+                offset += tensor[: part.rows.start].nbytes
+                parts.append(SharedRows(descriptors.index(descriptor), offset, rows.dtype.str, rows.shape, tokens))
         result_file = self._result_file if returns else None
         if result_file is not None:
             descriptors.append(result_file.descriptor)
         all_rows = len(self._tensors[0]) if self._tensors else 0
-        return RankTensors(tuple(parts), rows, all_rows, len(descriptors), result_file is not None), descriptors
+        return RankTensors(tuple(parts), part, all_rows, len(descriptors), result_file is not None), descriptors
 
-    def joined(self, answers: Sequence[JobResult | WrittenResult]) -> tuple[Array, ...]:
-        """Return the whole tensors, given the answers of the ranks that return some, in the order of their rows."""
+    def joined(self, answers: Sequence[JobResult | WrittenResult], per_row: int = 1) -> tuple[Array, ...]:
+        """Return the whole tensors, given the answers of the ranks that return some, in the order of their parts.
+
+        per_row: the number of answers that divide the tokens of the same rows.
+        """
         written = [answer for answer in answers if isinstance(answer, WrittenResult)]
         memory = self._result_memory() if written else np.empty(0, np.uint8)
         if len(answers) > 1 and len(written) == len(answers):
             all_rows = len(self._tensors[0])
-            wholes = (dataclasses.replace(one, shape=(all_rows, *one.shape[1:])) for one in written[0].tensors)
+            wholes = (
+                dataclasses.replace(place, shape=(all_rows, *place.shape[1:]), tokens=None)
+                for place in written[0].tensors
+            )
             return tuple(whole.view_of(memory) for whole in wholes)
         parts = [
             tuple(one.view_of(memory) if isinstance(one, SharedRows) else one for one in answer.tensors)
             for answer in answers
         ]
+        if per_row > 1:
+            parts = [_joined_tokens(of_rows) for of_rows in batched(parts, per_row, strict=True)]
         return parts[0] if len(parts) == 1 else tuple(map(np.concatenate, zip(*parts, strict=True)))
 
     def _result_memory(self) -> Array:

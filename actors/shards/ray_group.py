@@ -2,7 +2,8 @@
 
 With several devices, each data or expert parallel rank gets its rows of a microbatch, and all its tensor parallel
 ranks get the same ones. So all ranks run in lockstep, and their collectives meet. Large activations are in memory that
-the ranks share with this process, and so is a flat gradient, which is their parts one after the other.
+the ranks share with this process, and so is a flat gradient, which is their parts one after the other. Context
+parallel ranks get and return their tokens of the activations, unless a codec needs whole rows.
 """
 
 from __future__ import annotations
@@ -34,19 +35,20 @@ from actors.shards.group import (
     ShardLostError,
     ShardTimes,
 )
-from actors.shards.handover import Handover, Handovers, WrittenResult
+from actors.shards.handover import Handover, Handovers, RankPart, WrittenResult
 from actors.shards.operations import WRITES, Answer, Operation, combine
 from actors.shards.release import RELEASE_S
 from actors.shards.shard_room import ReleasedShards, ShardOptions, ShardRoom
 from actors.shards.shared_vectors import FP32, SharedVectors
 from actors.steps.shared.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParameters, LinkOperation
-from actors.steps.shared.endpoints import Endpoint
+from actors.steps.shared.endpoints import Endpoint, Handle, has_handle
 from actors.steps.shared.events import GradientExported
 from actors.steps.shared.shard_jobs import Job, NotFinite
 from sharding.plan.named_sums import NO_SUMS
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
+from sharding.plan.token_split import even_ranges, sending_ranks
 
 log = logging.getLogger("tessera.shards")
 DEATH_NOTICE_S = 2.0
@@ -69,6 +71,13 @@ def _with_endpoint(whole: BuiltStage, ranks: list[BuiltStage]) -> BuiltStage:
         return dataclasses.replace(whole, endpoint=None, why_no_endpoint=why)
     addresses = tuple(address for endpoint in endpoints for address in endpoint.addresses)
     return dataclasses.replace(whole, endpoint=dataclasses.replace(endpoints[0], addresses=addresses))
+
+
+def _row_length(tensors: tuple[Array, ...]) -> int:
+    """Return the tokens of a row, if the first tensor of a message has them; the scores of pairs do not."""
+    if has_handle(tensors):
+        return int(tensors[0][0, Handle.TOKENS])
+    return tensors[0].shape[1] if tensors and tensors[0].ndim > 1 else 0
 
 
 def _part_error(errors: list[BaseException | None]) -> PartFailedError | None:
@@ -135,6 +144,7 @@ class RayShardGroup:
     ) -> None:
         self._spec = spec
         self._local = spec.local
+        self._senders = sending_ranks(spec.local, spec.codec, spec.model, spec.stage)
         self._gradient_length = 0
         self._times = ShardTimes()
         self._vectors = SharedVectors()
@@ -197,8 +207,13 @@ class RayShardGroup:
             await self._open_channels("listen_beside", self._link_channels)
         if len(self._link_channels) == len(self._actors):
             number = 1 + secrets.randbits(62)
-            secret = secrets.token_bytes(SECRET_BYTES)
-            endpoint = Endpoint(number, (), secret, tensor_parallel=self._local.tensor_parallel)
+            endpoint = Endpoint(
+                number,
+                (),
+                secrets.token_bytes(SECRET_BYTES),
+                tensor_parallel=self._local.tensor_parallel,
+                context_parallel=self._local.context_parallel,
+            )
         built: list[BuiltStage] = await self._answers(self._call_all("build", endpoint))
         self._is_built = True
         self._gradient_length = sum(one.gradient_length for one in built)
@@ -223,13 +238,17 @@ class RayShardGroup:
         local = self._local
         weights = (1.0,) * local.row_ranks
         sequences = proportional_ranges(len(tensors[0]), weights) if tensors else (range(0),) * len(weights)
+        per_row = len(self._senders) // local.row_ranks
+        all_tokens = _row_length(tensors)
+        tokens = even_ranges(all_tokens, per_row) if per_row > 1 else (None,) * local.context_parallel
+        parts = [
+            RankPart(sequences[place.rows], tokens[place.context], all_tokens)
+            for place in map(local.place_of, range(len(self._actors)))
+        ]
         kind = (job.kind, job.purpose)
         async with self._order:
             handover = await self._handovers.begin(kind, tensors)
-            calls = [
-                self._begin_job(rank, job, tensors, sequences[local.place_of(rank).rows], handover)
-                for rank in range(len(self._actors))
-            ]
+            calls = [self._begin_job(rank, job, tensors, part, handover) for rank, part in enumerate(parts)]
         began = time.monotonic()
         try:
             returned: list[JobResult | WrittenResult] = await self._answers(calls)
@@ -239,7 +258,7 @@ class RayShardGroup:
             seconds = time.monotonic() - began
             return JobResult((), 0.0, seconds, self._times, not_finite=NotFinite.RESULT, failure=error.failure)
         answers = [one.result if isinstance(one, WrittenResult) else one for one in returned]
-        results = answers[:: local.tensor_parallel]
+        results = answers[:: local.tensor_parallel * local.context_parallel]  # these have the loss of their whole rows
         times = self._times = max((answer.times for answer in answers), key=lambda times: times.total)
         for place in (NotFinite.RESULT, NotFinite.INPUT):  # one rank's bad result spoils the work of all
             if any(answer.not_finite is place for answer in answers):
@@ -247,28 +266,30 @@ class RayShardGroup:
                 origin = next((answer.origin for answer in answers if answer.origin), None)
                 return JobResult((), 0.0, results[0].seconds, times, not_finite=place, failure=failure, origin=origin)
         logit = max(answer.attention_logit for answer in answers)  # each rank has its own heads or rows
-        named_sums = sum((result.named_sums for result in results), NO_SUMS)
+        named_sums = sum((answer.named_sums for answer in answers[:: local.tensor_parallel]), NO_SUMS)
         first = dataclasses.replace(results[0], times=times, attention_logit=logit, named_sums=named_sums)
         if not tensors:
             return first
-        tensors = handover.joined(returned[:: local.tensor_parallel])
+        tensors = handover.joined([returned[rank] for rank in self._senders], per_row)
+        if per_row > 1 and has_handle(tensors):  # each rank has counted its own tokens
+            tensors = (np.where(np.arange(len(Handle)) == Handle.TOKENS, all_tokens, tensors[0]), *tensors[1:])
         self._handovers.note(kind, tensors)
-        if local.row_ranks == 1:
+        if local.row_ranks * per_row == 1:
             return dataclasses.replace(first, tensors=tensors)
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds = max(result.seconds for result in results)
-        size = max(result.size for result in results)
+        size = max(answer.size for answer in answers)
         tally = sum((result.tally for result in results), NO_TALLY)
         loss /= sequences[-1].stop
         return dataclasses.replace(first, tensors=tensors, loss=loss, seconds=seconds, size=size, tally=tally)
 
-    def _begin_job(self, rank: int, job: Job, tensors: tuple[Array, ...], rows: range, handover: Handover) -> Any:
-        """Start a job on a rank's rows; return an awaitable."""
+    def _begin_job(self, rank: int, job: Job, tensors: tuple[Array, ...], part: RankPart, handover: Handover) -> Any:
+        """Start a job on a rank's part of the tensors; return an awaitable."""
         if rank in self._channels:
-            shared, descriptors = handover.for_rank(rows, returns=self._local.place_of(rank).tensor == 0)
+            shared, descriptors = handover.for_rank(part, returns=rank in self._senders)
             if descriptors:
                 return self._channels[rank].call("run", job, shared, descriptors=descriptors, kept=handover)
-        return self._call(rank, "run", job, tuple(array[rows.start : rows.stop] for array in tensors))
+        return self._call(rank, "run", job, part.of(tensors))
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""

@@ -107,7 +107,7 @@ def recompute(
     on_device = nullcontext() if direct is None else direct.sending_from_device()
     with engine.using_weights() if request.common else nullcontext(), on_device:
         results = engine.recompute(request.step, x, labels_BT, backward, perturb, request.index, columns_in(given))
-    if place.tensor:
+    if place.tensor or place.context:
         return None
     claimed_2P, own_2P = np.zeros((2, 2, PROJECTIONS))
     for way, (theirs, ours) in enumerate(zip((y, returned), results, strict=True)):

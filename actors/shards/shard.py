@@ -47,6 +47,7 @@ from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
+from sharding.plan.token_split import sending_ranks
 
 if TYPE_CHECKING:
     from actors.shards.direct.rank import DirectRank
@@ -290,6 +291,7 @@ class Shard:
         self._direct = direct
         self._spec = spec
         self._rank = rank
+        self._returns_tensors = rank in sending_ranks(spec.local, spec.codec, spec.model, spec.stage)
         self._engine = engine
         self._steering = engine.steering = spec.steering
         self._weights_apart = schedule_of(spec.train).weights_apart
@@ -353,7 +355,7 @@ class Shard:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
 
         In forward direction, the labels follow the inputs (see `split_labels`) and are passed on to the last stage.
-        All tensor parallel ranks compute the same result; only the first of them returns its tensors.
+        Of several ranks that compute the same result, only the first returns its tensors; see `sending_ranks`.
         """
         with self._lock, self._guard.during_pass(is_on=job.tests_values, traces=job.traces_values):
             self.not_finite = None
@@ -368,7 +370,7 @@ class Shard:
             self._guard.test_result(lambda: math.isfinite(loss) and are_finite(outputs) and not self._has_bad_step)
             if self._guard.has_bad_result or (self.errors.failure and not self.not_finite):
                 self.not_finite = NotFinite.RESULT
-        return (() if self.not_finite or self._spec.local.place_of(self._rank).tensor else outputs), loss
+        return (outputs if self._returns_tensors and not self.not_finite else ()), loss
 
     def _run(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Compute a job under the lock, with the tests of its input and any injected fault around it."""

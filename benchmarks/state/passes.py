@@ -65,6 +65,7 @@ async def group_of(paths: Sequence[str], tensor_parallel: int = 1) -> RayShardGr
     """Return a group of the ranks that listen at these paths, without Ray's actors."""
     group = RayShardGroup.__new__(RayShardGroup)
     group._local = LocalConfig(data_parallel=len(paths) // tensor_parallel, tensor_parallel=tensor_parallel)
+    group._senders = range(0, len(paths), tensor_parallel)
     group._order = asyncio.Lock()
     group._actors = list(paths)
     group._channels = {rank: await DirectChannel.open(path) for rank, path in enumerate(paths)}

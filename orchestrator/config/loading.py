@@ -40,7 +40,7 @@ from orchestrator.config.inherited import as_written, plain_settings
 from orchestrator.config.job_files import missing_warnings, upload_warnings
 from orchestrator.config.named_parts import allow_named, allow_remembered
 from orchestrator.config.new_architecture import with_architecture
-from orchestrator.config.pretrained import check_generic, with_pretrained, with_sublayers
+from orchestrator.config.pretrained import check_generic, with_known_splits, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
 from orchestrator.config.roster import invited_roster
 from orchestrator.config.rotary import with_stretched_positions
@@ -109,7 +109,7 @@ def load(
         (warn or sys.stderr.write)(old.warning())
     _allow_parts(config, sources, of_others)
     check_generic(config.model)
-    config = with_sublayers(config)
+    config = with_known_splits(config)
     check(config)
     for note in _replaced_by_adapter(config, with_whole_values(merged(sources), defaults)):
         (warn or sys.stderr.write)(f"tessera: warning: {note.sentence}.\n")
@@ -398,7 +398,7 @@ SHARED_CHECKPOINT_SETTINGS = (
 )
 MEASURED_SETTINGS = (
     *("model.block_flops", "model.block_activations", "model.block_layers"),
-    *("model.layer_costs", "model.sublayers", "model.codec_code_hash"),
+    *("model.layer_costs", "model.sublayers", "model.splits_tokens", "model.codec_code_hash"),
 )
 """They depend on the versions of torch and Python, so each site has its own and nobody signs them."""
 

@@ -17,7 +17,7 @@ from sharding.architecture import ALL_LINEAR, parse_architecture
 from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO, codec_method
 from sharding.config import ModelConfig
 from sharding.generic.version import check_transformers
-from sharding.inspection.settings import pretrained_settings, sublayers_setting
+from sharding.inspection.settings import pretrained_settings, splits_tokens_setting, sublayers_setting
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
@@ -113,16 +113,21 @@ def check_generic(model: ModelConfig) -> None:
         raise ConfigError(str(error)) from None
 
 
-def with_sublayers(config: RunConfig) -> RunConfig:
-    """Return the config with `model.sublayers` if its ranks need it. A stored model may lack it. Raises ConfigError."""
+def with_known_splits(config: RunConfig) -> RunConfig:
+    """Return the config with what its ranks have to know of the model. A stored one may lack it. Raises ConfigError."""
     model = config.model
-    is_split = any(local.tensor_parallel > 1 for local in variants(config.local).values())
-    if model.generic is None or model.sublayers or not is_split:
+    architecture = model.generic
+    if architecture is None:
         return config
+    splits = variants(config.local).values()
     try:
-        return replace(config, model=replace(model, sublayers=sublayers_setting(model.generic)))
+        if not model.sublayers and any(local.tensor_parallel > 1 for local in splits):
+            model = replace(model, sublayers=sublayers_setting(architecture))
+        if model.splits_tokens is None and any(local.context_parallel > 1 for local in splits):
+            model = replace(model, splits_tokens=splits_tokens_setting(architecture))
     except ValueError as error:
-        raise ConfigError(f"local.tensor_parallel: {error}") from None
+        raise ConfigError(f"The model cannot be split over local ranks: {error}") from None
+    return replace(config, model=model)
 
 
 def _model_settings(config: RunConfig) -> Given:

@@ -11,7 +11,7 @@ model: {
   implementation: auto, architecture: "", layer_costs: [], transformers_version: "", published_format: "",
   published_bytes: 0.0, mask_documents: false, separator_id: -1, subspace: 0, codec_ends: "", config: "",
   train_routers: false, expert_balance: null, codec_code_hash: "", dropout: false, attention_dropout: 0.0,
-  sublayers: "",
+  sublayers: "", splits_tokens: null,
 }
 optimizer: {
   name: adamw, lr: 0.003, beta1: 0.9, beta2: 0.95, eps: 1.0e-08, weight_decay: 0.1, momentum: 0.0,

@@ -104,6 +104,11 @@ class Format(ABC):
         """The type of a message that is just the tensor, which a device can send as it is; else empty."""
         return ""
 
+    @property
+    def is_by_token(self) -> bool:
+        """Whether each array is [B, T, ...], and has for a token what depends on neither its place nor other tokens."""
+        return False
+
     def sums(self, vocab_size: int) -> int:
         """Return the number of sums from which both sides learn. They travel with each average."""
         return 0
@@ -161,6 +166,11 @@ class DenseFormat(Format):
         """Its own."""
         return self.dtype
 
+    @property
+    def is_by_token(self) -> bool:
+        """It always is."""
+        return True
+
     def __str__(self) -> str:
         return f"one {DTYPES[self.dtype].wire_name} array"
 
@@ -196,6 +206,11 @@ class QuantizedFormat(Format):
     def code_bits(self, tokens: int) -> float:
         """Return the bits of a code."""
         return self.bits
+
+    @property
+    def is_by_token(self) -> bool:
+        """With fewer than 8 bits, the dither of a gradient depends on a token's place."""
+        return self.bits == 8
 
     def __str__(self) -> str:
         return f"int{self.bits} codes with a range and an offset for each block of {self.block_size}"

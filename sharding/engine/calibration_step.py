@@ -34,7 +34,7 @@ class CalibrationStep:
             before = Messages(microbatch.received, sent)
             after = Messages(microbatch.sent, gradient)
             with self._passes.stopwatch.during(Activity.CODEC):
-                self._codecs.observe(microbatch.known, before, after, self._sums().add)
+                self._codecs.observe(microbatch.known, before, after, self._passes.counted_once(self._sums().add))
         return sent or None
 
     def export_calibration(self, out: Array | None = None) -> Array:

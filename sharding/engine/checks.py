@@ -118,6 +118,8 @@ class StageChecks:
     ) -> tuple[Arrays, Arrays]:
         """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
 
+        All messages have whole rows, also on context parallel ranks.
+
         Args:
             backward: the message with the other replica's output, and that with its gradient; on the last stage the
                 `weight` of the loss; None for the forward pass alone.
@@ -139,7 +141,7 @@ class StageChecks:
                 return (), (self._passes.scores(given, labels_BT).cpu().numpy(),) * given.x.requires_grad
             product = self._passes.loss(given, labels_BT, columns_BTW) * backward
         else:
-            y_BTD = self._passes.output(given, keep=backward is not None and not scores)
+            y_BTD = self._passes.output(given, keep=backward is not None and not scores, whole_rows=True)
             sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), given.known)
             if backward is None or scores:
                 return sent, ()

@@ -80,6 +80,7 @@ from sharding.optimizers.builder import build_matrix_updates, build_optimizer
 from sharding.optimizers.ema import share_of_new_weights
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
+from sharding.parallel.context import TokenShare
 from sharding.parallel.local_ranks import (
     LocalRanks,
     ModelParallelUnit,
@@ -177,6 +178,8 @@ class StageEngine:
 
     With local steps, `inner_step`, `export_round` and `apply_round` take the place of the last two. Replicas that apply
     the same average to the same state get the same bits, on any device; see this package's docstring.
+
+    Context parallel ranks get the same ids, labels and columns, and return the same loss; see `StagePasses`.
 
     With several ranks, all of them must make the same calls in the same order, or they wait for each other for ever.
     `backward` raises KeyError without its `forward`, and `load_named_state` ValueError for a state that does not fit.
@@ -377,6 +380,7 @@ class StageEngine:
             new_sums=self._new_sums,
             train=spec.train,
             custom_loss=CustomLoss(spec.train) if spec.train.loss and spec.stage.head else None,
+            context_ranks=ranks.context,
         )
         self._balance = stage.balance
         self._finished_sums: PassSums | None = None
@@ -456,12 +460,16 @@ class StageEngine:
             compilation.compile_now()
         return compilation
 
-    def _new_sums(self, step: int, labels_BT: Array | None, rows: int) -> PassSums:
+    def _new_sums(self, step: int, labels_BT: Array | None, rows: int, tokens: TokenShare | None) -> PassSums:
         train = self.steering.at(step).train
         if self._ranks.tokens.size == 1:
             return PassSums(labels_BT, train.num_microbatches)
         sum_over_ranks = partial(dist.all_reduce, group=self._ranks.tokens.processes)
-        return PassSums(labels_BT, train.num_microbatches, rows / train.microbatch_size, sum_over_ranks)
+        share = rows / train.microbatch_size
+        if tokens is None:
+            return PassSums(labels_BT, train.num_microbatches, share, sum_over_ranks)
+        own = slice(tokens.own.start, tokens.own.stop)
+        return PassSums(labels_BT, train.num_microbatches, share * tokens.fraction, sum_over_ranks, own)
 
     def _between_passes(self) -> None:
         if self.compilation is not None:
@@ -553,7 +561,7 @@ class StageEngine:
         count: bool = True,
         columns_BTW: Array | None = None,
     ) -> LossResult:
-        """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
+        """Run forward and `backward` of `weight` times the mean loss over this rank's rows, on the last stage."""
         self._between_passes()
         stage_input = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
@@ -563,7 +571,7 @@ class StageEngine:
         return LossResult(float(loss.detach()), gradient)
 
     def evaluate(self, x: Array | Arrays, labels_BT: Array, index: int = 0, columns_BTW: Array | None = None) -> float:
-        """Return the mean loss over this rank's tokens of validation microbatch `index`, on the last stage."""
+        """Return the mean loss over this rank's rows of validation microbatch `index`, on the last stage."""
         coding = self.spec.codec_steps.coding(0, validation=index)
         stage_input = self._passes.receive(x, labels_BT, coding)
         with torch.no_grad():
@@ -613,7 +621,7 @@ class StageEngine:
             before = Messages(microbatch.received, sent)
             after = Messages(microbatch.sent, gradient)
             if collects_sums(self.spec.averaging, key[0]):
-                self._codecs.count(microbatch.known, before, after, self._accumulator.add)
+                self._codecs.count(microbatch.known, before, after, self._passes.counted_once(self._accumulator.add))
             self._work.counted.add(key)
         return sent or None
 

@@ -4,6 +4,9 @@
 validation, calibration and checks all use it. `StepWork` records which microbatches are in flight and which are
 counted. The *room* is the GPU memory that is free for their activations.
 
+Context parallel ranks get the same ids and labels. An activation has only a rank's tokens if `travels_by_token`. Else
+each of them decodes and encodes whole rows, and only its module computes a part of them.
+
 Legend: B batch, T tokens, D channels at a boundary.
 """
 
@@ -34,6 +37,8 @@ from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.named_sums import PassSums
 from sharding.model.preference import PreferenceLoss
 from sharding.model.row_keys import RowKeys
+from sharding.parallel.context import TokenShare
+from sharding.parallel.group import ALONE, RankGroup
 from sharding.parallel.weight_gradients import Key, WeightGradients
 from sharding.plan.codec_steps import Coding
 from sharding.plan.pairs import PassId
@@ -159,11 +164,13 @@ class StagePasses:
         world_size: int = 1,
         room: CardRoom | None = None,
         *,
-        new_sums: Callable[[int, Array | None, int], PassSums],
+        new_sums: Callable[[int, Array | None, int, TokenShare | None], PassSums],
         train: TrainConfig,
         custom_loss: CustomLoss | None = None,
+        context_ranks: RankGroup = ALONE,
     ) -> None:
-        """`new_sums` returns those of a training pass, given its step, its labels and the number of its rows."""
+        """`new_sums` returns those of a training pass, given its step, its labels, and this rank's rows and tokens."""
+        self._context_ranks = context_ranks
         self._new_sums = new_sums
         self._train = train
         self._module = module
@@ -203,9 +210,12 @@ class StagePasses:
         self.admit(x_in, codec, is_gradient=False)
         rows = range(self.first_row, self.first_row + len(x_in))
         context = replace(context, keys=RowKeys.of(self._train.seed, id, self._train.microbatch_size, rows))
+        if self._context_ranks.size > 1:
+            tokens = x_in.shape[1] if labels_BT is None else labels_BT.shape[1]
+            context = context.divided(TokenShare(self._context_ranks, tokens))
         sums = None
         if id is not None and id.trains and not context.is_distilled:
-            sums = self._new_sums(id.step, labels_BT, len(x_in))
+            sums = self._new_sums(id.step, labels_BT, len(x_in), context.share)
         return StageInput(x_in, message, known, context, id, sums)
 
     def admit(self, x: Tensor, codec: Codec | None, *, is_gradient: bool) -> None:
@@ -238,15 +248,26 @@ class StagePasses:
         """Return the input with a plan to keep as many activations as the GPU has room for. A collective call."""
         if self._room is None:
             return given
-        keeping = self._room.keeping(given.x.shape[0] * given.x.shape[1])
+        share = given.context.share
+        keeping = self._room.keeping(len(given.x) * (given.x.shape[1] if share is None else len(share.ranges[0])))
         return replace(given, context=replace(given.context, keeping=keeping))
 
-    def output(self, given: StageInput | Microbatch, *, keep: bool) -> Tensor:
-        """Return the activation for the next stage. With `keep`, a backward pass can follow."""
-        if keep and not given.context.keeping.offloads:
-            return self._call(given)
-        with self._stash.during_forward() if keep else torch.no_grad():
-            return self._call(given)
+    def output(self, given: StageInput | Microbatch, *, keep: bool, whole_rows: bool = False) -> Tensor:
+        """Return the activation for the next stage. With `keep`, a backward pass can follow.
+
+        whole_rows: whether it has the tokens of all context parallel ranks even if the codecs do not need them.
+        """
+        share = given.context.share
+        saving = self._stash.during_forward() if keep and given.context.keeping.offloads else nullcontext()
+        with saving if keep else torch.no_grad():
+            y_BTD = self._call(given)
+            if share is None or (self.codecs.is_by_token and not whole_rows):
+                return y_BTD
+            return share.gather(y_BTD)
+
+    def counted_once(self, add: Callable[[str, Tensor], None]) -> Callable[[str, Tensor], None]:
+        """Return what adds a sum that each context parallel rank has found for the same whole rows."""
+        return add if self._context_ranks.rank == 0 else lambda name, values: add(name, torch.zeros_like(values))
 
     def put_aside(self, microbatch: Microbatch) -> Microbatch:
         """Return a microbatch in the form in which it waits for its gradient; see `HostStash`."""
@@ -260,10 +281,14 @@ class StagePasses:
             self._stash.bring_back(microbatch.on_host, microbatch.x, microbatch.y)
 
     def loss(self, given: StageInput, labels_BT: Array, columns_BTW: Array | None = None) -> Tensor:
-        """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""
+        """Return the mean loss over this rank's rows, or over its pairs, on the last stage."""
         with self._stash.during_loss() if given.context.keeping.offloads else nullcontext():
             if self._custom_loss is not None:
-                custom = MicrobatchLoss(self._custom_loss, labels_BT, columns_BTW, self.device)
+                own_labels = labels_BT
+                if (share := given.context.share) is not None and not self._custom_loss.needs_rows:
+                    own_labels = share.cut(labels_BT)
+                    columns_BTW = share.cut(columns_BTW)
+                custom = MicrobatchLoss(self._custom_loss, own_labels, columns_BTW, self.device)
                 return self._call(given, labels_BT, custom)
             if self._preference is None or given.id is None:
                 return self._call(given, labels_BT)
@@ -281,13 +306,17 @@ class StagePasses:
         objective: Objective | None = None,
     ) -> Tensor:
         labels = None if labels_BT is None else self._tokens(labels_BT)
-        forward: Callable[[], Tensor] = partial(self._module, given.x, None, labels, given.context, objective)
+        x = given.x
+        share = given.context.share
+        if share is not None and x.shape[1] == share.total:
+            x = share.scatter(x)
+        forward: Callable[[], Tensor] = partial(self._module, x, None, labels, given.context, objective)
         with nullcontext() if given.sums is None else given.sums.collecting():
             if self._dropout is None:
                 return forward()
             id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
             rows = range(self.first_row, self.first_row + len(given.x))
-            return self._dropout.run(forward, id, rows, given.x.shape[1])
+            return self._dropout.run(forward, id, rows, x.shape[1], 0 if share is None else share.own.start)
 
     def input_gradient(self, product: Tensor, x_BTD: Tensor) -> Tensor:
         """Return the gradient of the sum of `product` for the stage's input. No weight gets a gradient."""

@@ -29,6 +29,7 @@ from sharding.engine.host_copies import moved
 from sharding.engine.named_state import SliceAddress, StateSlice
 from sharding.parallel.slices import ParameterSlice, whole_tensor
 from sharding.plan.partition import StageSpec
+from sharding.plan.token_split import travels_by_token
 
 UNNOTICED = 2.0**-80
 """The sums are multiplied by this in the flat gradient, so that they do not change its norm."""
@@ -67,6 +68,8 @@ class StageCodecs:
         """The codecs of the boundary to the previous stage; unused on stage 0."""
         self.after = build_boundary(codec.at(stage.index), model, compute_type, averaging)
         """The codecs of the boundary to the next stage; unused on the last one."""
+        self.is_by_token = travels_by_token(codec, model, stage)
+        """Whether the messages of a context parallel rank have only its own tokens."""
         self._device = device
         ends: dict[str, Boundary] = {} if stage.embedding else {f"before.{stage.first_layer}": self.before}
         ends |= {} if stage.head else {f"after.{stage.last_layer - 1}": self.after}

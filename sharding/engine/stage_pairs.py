@@ -67,7 +67,7 @@ class StagePairs:
             first = (key[1] * self._train.microbatch_size + self._passes.first_row) // 2
             vector = torch.zeros(self._train.pairs_per_step, device=self._device)
             vector[first : first + len(scores_B) // 2] = leads(scores_B) * UNNOTICED
-            self._sums.add(LEADS, vector)
+            self._passes.counted_once(self._sums.add)(LEADS, vector)
             self._work.counted.add(key)
         return (to_host(scores_B, None),)
 

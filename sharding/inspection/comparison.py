@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.utils._pytree import tree_leaves
 
-from sharding.architecture import BALANCING_BIASES, Role
+from sharding.architecture import BALANCING_BIASES, Architecture, Role
 from sharding.config import ModelConfig
 from sharding.generic.cache import StageCache, has_only_attention
 from sharding.generic.initialization import Initializer
@@ -58,7 +58,7 @@ class Comparison:
         cuts = [1, model.num_layers - 2, 1] if model.num_layers > 2 else [1] * model.num_layers
         self._stages: list[GenericStage] = []
         for spec in partition(model, len(cuts), cuts):
-            stage = build_stage(model, spec, 0, values=lambda name, _: self._value(files, name))
+            stage = build_stage(model, spec, 0, values=lambda name, _: value_in(files, self._architecture, name))
             assert isinstance(stage, GenericStage)
             self._stages.append(stage)
         self._chain = [(one, range(int(layer), int(layer) + 1)) for one in self._stages for layer in one.layers]
@@ -181,10 +181,6 @@ class Comparison:
             if beyond is not None and not _gives(lambda: self._logits(self._ids_BT, context=context), beyond):
                 raise UnfitModelError(f"beyond {self._switch.length:,} tokens, its stages give other logits")
 
-    def _value(self, files: Mapping[str, Tensor], name: str) -> Tensor:
-        place = self._architecture.find(name)[1]
-        return held_value(files[place.name] if place.expert is None else files[place.name][place.expert], place)
-
     def _logits(self, ids_BT: Tensor, caches: Sequence[StageCache] = (), context: PassContext | None = None) -> Tensor:
         x = ids_BT
         context = replace(context or PassContext(), ids=ids_BT)
@@ -232,7 +228,7 @@ class Comparison:
         for name, _ in (pair for stage in self._stages for pair in stage.named_parameters()):
             tensor, place = self._architecture.find(name)
             if tensor.role not in (Role.ROUTER, Role.BUFFER) and place.name in files:
-                yield name, self._value(files, name)
+                yield name, value_in(files, self._architecture, name)
 
     def _caches(self) -> list[StageCache]:
         return [stage.new_cache(layers) for stage, layers in self._chain]
@@ -276,6 +272,12 @@ def _counted_inputs(layers: Iterable[nn.Module]) -> Iterator[list[int]]:
         for layer in layers:
             stack.enter_context(layer.register_forward_pre_hook(count, with_kwargs=True))
         yield counts
+
+
+def value_in(files: Mapping[str, Tensor], architecture: Architecture, name: str) -> Tensor:
+    """Return the value of a stage's parameter, given the tensors that the model's files would have."""
+    place = architecture.find(name)[1]
+    return held_value(files[place.name] if place.expert is None else files[place.name][place.expert], place)
 
 
 def is_near(found: Tensor, wanted: Tensor, tolerance: float = TOLERANCE, floor: float = 0.0) -> bool:

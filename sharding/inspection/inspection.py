@@ -21,6 +21,7 @@ from sharding.generic.library import BrokenConfigError, UnfitModelError, empty_m
 from sharding.generic.shell import LayerCall, Shell, end_pass, zeros_without_memory
 from sharding.generic.version import installed_version, requirement
 from sharding.inspection.comparison import Comparison
+from sharding.inspection.context_trial import splits_tokens
 from sharding.inspection.description import Inspected
 from sharding.inspection.lengths import dense_tokens, position_limit
 from sharding.inspection.sublayers import find_sublayers
@@ -95,6 +96,7 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
         "architecture": architecture.text(),
         "layer_costs": [value for one in costs for value in one],
         "sublayers": sublayers_text(sublayers),
+        "splits_tokens": splits_tokens(architecture, copy),
         "transformers_version": installed_version(),
     }
 

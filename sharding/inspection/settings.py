@@ -59,7 +59,8 @@ def with_installed_transformers(model: ModelConfig) -> ModelConfig:
     from sharding.inspection.inspection import checked_again
 
     checked = checked_again(model.generic, model.transformers_version)
-    return replace(model, architecture=checked.text(), sublayers="", transformers_version=installed_version())
+    model = replace(model, sublayers="", splits_tokens=None)
+    return replace(model, architecture=checked.text(), transformers_version=installed_version())
 
 
 def sublayers_setting(architecture: Architecture) -> str:
@@ -68,6 +69,14 @@ def sublayers_setting(architecture: Architecture) -> str:
     from sharding.inspection.inspection import inspect_sublayers
 
     return inspect_sublayers(architecture)
+
+
+def splits_tokens_setting(architecture: Architecture) -> bool:
+    """Return `model.splits_tokens` for a model that was described without it. Raises ValueError."""
+    check_transformers()
+    from sharding.inspection.context_trial import splits_tokens
+
+    return splits_tokens(architecture)
 
 
 def _tensor_names(source: str, revision: str) -> Collection[str]:

@@ -1,7 +1,8 @@
 """The modules of a decoder block: RMSNorm, grouped-query attention, SwiGLU.
 
 Tensor parallelism splits attention by heads and the feed-forward by columns. N, K and F are what this rank computes.
-With sequence parallelism, T is smaller outside of attention and feed-forward.
+With sequence parallelism, T is smaller outside of attention and feed-forward. With context parallelism, it is this
+rank's tokens, apart from `_of_whole_rows`.
 
 Legend: B batch, T tokens, D hidden size, N query heads, K key/value heads, H head size, F intermediate size.
 """
@@ -23,6 +24,7 @@ from sharding.model.kernels import EAGER, Kernels, causal_attention, rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables
 from sharding.model.row_keys import RowKeys, attention_with_dropout, joined
+from sharding.parallel.context import TokenShare, attend_to_heads
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, RowParallelLinear
 from sharding.parallel.sequence import enter_layer
@@ -87,9 +89,8 @@ class Attention(nn.Module):
         self.num_kv_heads = len(kv_heads)
         self._group = group
         kv_head_of = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
-        is_even = len({kv_head_of.count(kv_head) for kv_head in kv_head_of}) == 1
-        self._kv_head_of = None if is_even else kv_head_of
-        """The key/value head of each query head, unless all of them have equally many."""
+        self._kv_head_of = kv_head_of
+        """The key/value head of each query head."""
         self.q = self._projection(model, model.num_heads, heads)
         self.k = self._projection(model, model.num_kv_heads, kv_heads)
         self.v = self._projection(model, model.num_kv_heads, kv_heads)
@@ -115,51 +116,79 @@ class Attention(nn.Module):
     def attend_with(self, x_BTD: Tensor, cache: LayerCache | None, context: PassContext) -> Tensor:
         """Do what `forward` says, with exactly this cache and context."""
         x_BTD = shared_input(enter_layer(x_BTD, self._group))
+        if context.share is not None:
+            return self._across_ranks(x_BTD, context.share, context)
         batch, tokens, _ = x_BTD.shape
         first = 0 if cache is None else cache.tokens
-        positions = capacity_for(first + tokens)  # so that few tables are made
-        cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
-        cos_TH = cos_TH[first : first + tokens]
-        sin_TH = sin_TH[first : first + tokens]
-        q = self.q(x_BTD)
-        k = self.k(x_BTD)
-        v = self.v(x_BTD)
-        texts = list[int]()
-        if context.positions is not None:  # all rows become one, which is then split into its texts
-            spare = tokens - context.positions.shape[1]  # sequence parallelism pads the rows
-            texts = [length for row in context.lengths for length in (*row, spare) if length]
-            places = functional.pad(context.positions, (0, spare)).flatten()
-            cos_TH = cos_TH[places]
-            sin_TH = sin_TH[places]
-            q, k, v = (one.reshape(1, batch * tokens, -1) for one in (q, k, v))
-        q_BNTH = self._rotated(q, self.q_norm, cos_TH, sin_TH, context.kernels)
-        k_BKTH = self._rotated(k, self.k_norm, cos_TH, sin_TH, context.kernels)
-        v_BKTH = self._split(v).transpose(1, 2)
+        q_BNTH, k_BKTH, v_BKTH = self._projected(x_BTD, first, first + tokens, context)
         if cache is not None:
             k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
-        if self._kv_head_of is not None:
-            k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
-        if context.probe is not None:
-            context.probe.add(q_BNTH, k_BKTH, texts)
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
         if cache is not None and 0 < cache.window < first + tokens:
             earlier = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first)
             visible = earlier.triu(first - cache.window + 1)
-        if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, k_BKTH, v_BKTH, visible):
-            k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
-        if self._dropout_rate and context.keys is not None:
-            mixed_BNTH = self._with_dropout(q_BNTH, k_BKTH, v_BKTH, context.keys, texts)
-        elif first or visible is not None:
-            grouped = k_BKTH.shape[1] != self.num_heads
-            mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
-        elif texts:
-            mixed_BNTH = document_attention(q_BNTH, k_BKTH, v_BKTH, texts)
-        else:
-            mixed_BNTH = causal_attention(q_BNTH, k_BKTH, v_BKTH)
+        attend = partial(self._of_whole_rows, context, visible)
+        mixed_BNTH = attend_to_heads(attend, q_BNTH, k_BKTH, v_BKTH, range(self.num_heads), self._kv_head_of)
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
         return y_BTD
 
-    def _with_dropout(self, q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, keys: RowKeys, texts: list[int]) -> Tensor:
+    def _across_ranks(self, x_BTD: Tensor, share: TokenShare, context: PassContext) -> Tensor:
+        """Attend where context parallel ranks have the other tokens of these rows."""
+        tokens = len(share.own)
+        spare = x_BTD.shape[1] - tokens  # sequence parallelism pads the rows
+        projected = self._projected(x_BTD, share.own.start, share.total + spare, context)
+        q_BNTH, k_BKTH, v_BKTH = (x[:, :, :tokens] for x in projected) if spare else projected
+        attend = partial(self._of_whole_rows, context, None)
+        mixed_BTD = share.attend(attend, q_BNTH, k_BKTH, v_BKTH, self._kv_head_of).flatten(2)
+        y_BTD: Tensor = self.out(functional.pad(mixed_BTD, (0, 0, 0, spare)) if spare else mixed_BTD)
+        return y_BTD
+
+    def _projected(self, x_BTD: Tensor, first: int, length: int, context: PassContext) -> tuple[Tensor, ...]:
+        """Return the queries, keys and values [B, N or K, T, H] of the tokens from `first` on, of rows this long."""
+        batch, tokens, _ = x_BTD.shape
+        positions = capacity_for(length)  # so that few tables are made
+        cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
+        q = self.q(x_BTD)
+        k = self.k(x_BTD)
+        v = self.v(x_BTD)
+        places: Tensor | slice = slice(first, first + tokens)
+        if context.positions is not None:  # the rows have different positions, so they are rotated as one
+            places = functional.pad(context.positions, (0, tokens - context.positions.shape[1])).flatten()
+            q, k = (x.reshape(1, batch * tokens, -1) for x in (q, k))
+        cos_TH = cos_TH[places]
+        sin_TH = sin_TH[places]
+        q = self._rotated(q, self.q_norm, cos_TH, sin_TH, context.kernels)
+        k = self._rotated(k, self.k_norm, cos_TH, sin_TH, context.kernels)
+        return tuple(x.reshape(batch, tokens, -1, self.head_size).transpose(1, 2) for x in (q, k, v))
+
+    def _of_whole_rows(
+        self, context: PassContext, visible: Tensor | None, q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, heads: range
+    ) -> Tensor:
+        """Return the attention of some of this rank's heads. The keys may begin with cached ones."""
+        batch, _, tokens, _ = q_BNTH.shape
+        is_continued = k_BKTH.shape[2] > tokens
+        texts = [length for row in context.lengths for length in (*row, tokens - sum(row)) if length]  # with padding
+        if texts:  # all rows become one, which is then split into its texts
+            q_BNTH, k_BKTH, v_BKTH = (
+                x.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for x in (q_BNTH, k_BKTH, v_BKTH)
+            )
+        if context.probe is not None:
+            context.probe.add(q_BNTH, k_BKTH, texts)
+        if k_BKTH.shape[1] != len(heads) and not _fuses_groups(q_BNTH, k_BKTH, v_BKTH, visible):
+            k_BKTH, v_BKTH = (_repeated(x, len(heads)) for x in (k_BKTH, v_BKTH))
+        if self._dropout_rate and context.keys is not None:
+            return self._with_dropout(q_BNTH, k_BKTH, v_BKTH, heads, context.keys, texts)
+        if is_continued or visible is not None:
+            grouped = k_BKTH.shape[1] != len(heads)
+            return functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
+        if texts:
+            mixed_1TNH = document_attention(q_BNTH, k_BKTH, v_BKTH, texts).transpose(1, 2)
+            return mixed_1TNH.reshape(batch, tokens, len(heads), -1).transpose(1, 2)
+        return causal_attention(q_BNTH, k_BKTH, v_BKTH)
+
+    def _with_dropout(
+        self, q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, heads: range, keys: RowKeys, texts: list[int]
+    ) -> Tensor:
         """Attend with dropout of the probabilities. With `texts`, the arguments have all rows as one."""
         device = q_BNTH.device
         rows = len(keys.rows)
@@ -170,7 +199,7 @@ class Attention(nn.Module):
             )
             text_BT = torch.repeat_interleave(torch.tensor(texts)).view(rows, -1).to(device)
             visible_B1TT = (text_BT[:, None, :, None] == text_BT[:, None, None, :]).tril()
-        heads_N = torch.arange(self._heads.start, self._heads.stop, device=device)
+        heads_N = torch.arange(heads.start, heads.stop, device=device) + self._heads.start
         keys_BN = joined(keys.tensor(device)[:, None], heads_N)
         scale = self.head_size**-0.5
         return attention_with_dropout(q_BNTH, k_BKTH, v_BKTH, visible_B1TT, keys_BN, self._dropout_rate, scale)
@@ -180,11 +209,11 @@ class Attention(nn.Module):
         return x.view(batch, tokens, width // self.head_size, self.head_size)
 
     def _rotated(self, x: Tensor, norm: HeadNorm | None, cos_TH: Tensor, sin_TH: Tensor, kernels: Kernels) -> Tensor:
-        """Return queries or keys as attention takes them, [B, N, T, H]."""
+        """Return rotated queries or keys, [B, T, N, H]."""
         if norm is None:
-            return kernels.rotation(self._split(x), cos_TH, sin_TH).transpose(1, 2)
+            return kernels.rotation(self._split(x), cos_TH, sin_TH)
         x_BTNH: Tensor = norm(self._split(x), partial(kernels.normed_rotation, cos_TH=cos_TH, sin_TH=sin_TH))
-        return x_BTNH.transpose(1, 2)
+        return x_BTNH
 
 
 def _fuses_groups(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, mask: Tensor | None) -> bool:

@@ -45,7 +45,7 @@ def document_attention(q_1NRH: Tensor, k_1KRH: Tensor, v_1KRH: Tensor, lengths: 
     q_1RNH, k_1RKH, v_1RKH = (x.transpose(1, 2) for x in (q_1NRH, k_1KRH, v_1KRH))
     is_traced = torch.compiler.is_compiling()
     if not is_traced and device.has_varlen_flash(q_1NRH, k_1KRH, v_1KRH):
-        y_1RNH = _flash(q_1RNH, k_1RKH, v_1RKH, _boundaries(tuple(lengths), q_1NRH.device))
+        y_1RNH = flash_documents(q_1RNH, k_1RKH, v_1RKH, lengths)
     elif not is_traced and device.has_varlen_efficient(q_1NRH, k_1KRH, v_1KRH):
         y_1RNH = _memory_efficient(q_1RNH, k_1RKH, v_1RKH, _boundaries(tuple(lengths), q_1NRH.device))
     else:
@@ -53,13 +53,19 @@ def document_attention(q_1NRH: Tensor, k_1KRH: Tensor, v_1KRH: Tensor, lengths: 
     return y_1RNH.transpose(1, 2)
 
 
-def _flash(q_1RNH: Tensor, k_1RKH: Tensor, v_1RKH: Tensor, documents: _Boundaries) -> Tensor:
-    """This is the operator behind torch's `varlen_attn`, whose own arguments differ between torch 2.11 and 2.16."""
+def flash_documents(
+    q_1RNH: Tensor, k_1RKH: Tensor, v_1RKH: Tensor, lengths: list[int], scale: float | None = None
+) -> Tensor:
+    """Return [1, R, N, H] on a device that `has_varlen_flash`. The default scale is 1 / sqrt(H).
+
+    This is the operator behind torch's `varlen_attn`, whose own arguments differ between torch 2.11 and 2.16.
+    """
+    documents = _boundaries(tuple(lengths), q_1RNH.device)
     starts_E = documents.starts
     longest = documents.longest
     inputs = (x.squeeze(0) for x in (q_1RNH, k_1RKH, v_1RKH))
     y_RNH: Tensor = torch.ops.aten._flash_attention_forward(
-        *inputs, starts_E, starts_E, longest, longest, dropout_p=0.0, is_causal=True, return_debug_mask=False
+        *inputs, starts_E, starts_E, longest, longest, 0.0, is_causal=True, return_debug_mask=False, scale=scale
     )[0]
     return y_RNH.unsqueeze(0)
 

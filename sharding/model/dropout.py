@@ -43,11 +43,15 @@ class AdapterDropout:
                 )
                 layer.lora_A.register_forward_pre_hook(partial(self._drop, keys_D))
 
-    def run(self, forward: Callable[[], Tensor], id: PassId | None, rows: range, tokens: int) -> Tensor:
-        """Return the result of a forward pass over these rows of a microbatch. Without an `id`, nothing is dropped."""
+    def run(self, forward: Callable[[], Tensor], id: PassId | None, rows: range, tokens: int, first: int = 0) -> Tensor:
+        """Return the result of a forward pass over these rows of a microbatch. Without an `id`, nothing is dropped.
+
+        The pass has this many tokens of each row, from `first` on.
+        """
         keys_BT = None
         if self._rate and id is not None:
-            keys_BT = torch.stack([self._keys(f"{id.step} {id.index} {row}", tokens + SPARE_TOKENS) for row in rows])
+            count = first + tokens + SPARE_TOKENS
+            keys_BT = torch.stack([self._keys(f"{id.step} {id.index} {row}", count)[first:] for row in rows])
         self._keys_BT = keys_BT
         result = forward()
         # Activation checkpointing runs the blocks again in the backward pass. Other microbatches may have replaced the

@@ -21,12 +21,14 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.generic.attention import keep_attention_fused
 from sharding.generic.cache import InputCache, StageCache
+from sharding.generic.context_attention import divide_attention, divided_rows
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
 from sharding.generic.experts import place_experts
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
 from sharding.generic.tensor_parallel import connect_ranks, slice_sublayer
 from sharding.generic.version import requirement
+from sharding.length_switch import length_switch
 from sharding.model.balance import ExpertBalance
 from sharding.model.custom_loss import Chunk, MicrobatchLoss
 from sharding.model.generic_norms import fuse_norms
@@ -69,7 +71,6 @@ class GenericStage(StageModule):
             raise ValueError("The layers of transformers need whole sequences: leave local.sequence_parallel out.")
         self._group = group
         self._expert_ranks = expert_ranks
-        self._context_ranks = context_ranks
         assert model.generic is not None
         self._architecture = architecture = model.generic
         self._own = spec.layers
@@ -81,6 +82,8 @@ class GenericStage(StageModule):
             keep_attention_fused()
         whole = empty_model(architecture.config, self._dtype)
         self._shell = Shell(whole, architecture.layers_path, architecture.returns, device)
+        if context_ranks.size > 1:
+            divide_attention(whole, has_length_switch=length_switch(architecture.config) is not None)
         with torch.device("meta"):
             rows = model.vocab_size
             width = architecture.first[0].shape[1]
@@ -198,14 +201,20 @@ class GenericStage(StageModule):
         positions_BT = context.positions
         if positions_BT is None and cache is not None and self._architecture.needs_positions:
             positions_BT = positions_after(cache.tokens, x)
-        with nullcontext() if keys is None else _training(self._shell.model, keys, x.shape[1]):
+        visible_BS = None if cache is None else cache.visible
+        if (share := context.share) is not None:
+            positions_BT = positions_after(share.own.start, x) if positions_BT is None else positions_BT
+            # With it, transformers does not look for documents among this rank's positions.
+            visible_BS = torch.ones_like(positions_BT, dtype=torch.bool)
+        training = nullcontext() if keys is None else _training(self._shell.model, keys, x.shape[1])
+        with training, nullcontext() if share is None else divided_rows(share, context.lengths):
             y = self._shell.run(
                 x.new_zeros(x.shape[:2], dtype=torch.int64) if ids_BT is None else ids_BT,
                 compute,
                 look_up=None if layers.start else self.embedding,
                 cache=None if cache is None else cache.inner,
                 positions_BT=positions_BT,
-                visible_BS=None if cache is None else cache.visible,
+                visible_BS=visible_BS,
             )
         if cache is not None:
             cache.advance(x.shape[1])

@@ -21,12 +21,14 @@ from torch.utils.checkpoint import checkpoint
 from sharding.accelerators import accelerator
 from sharding.model.attention_probe import AttentionProbe
 from sharding.model.balance import ExpertBalance, routers
+from sharding.model.divided_loss import divided_loss
 from sharding.model.head import Head, Objective
 from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
 from sharding.model.named_sums import collecting_sums
 from sharding.model.row_keys import RowKeys
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
+from sharding.parallel.context import TokenShare
 from sharding.parallel.fp8 import MULTIPLE, Fp8Products
 from sharding.parallel.grouped_linear import GroupedLinear
 from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding, without_adapters
@@ -61,6 +63,8 @@ class PassContext:
     """What decides the masks of dropout, in a pass that trains. All other passes have None."""
     text: Tensor | None = None
     """For a custom block: which tokens are no padding, [B, T]. None means that all are text."""
+    share: TokenShare | None = None
+    """With context parallelism: the tokens of the pass. `lengths` are those of whole rows, and the tensors are not."""
 
     @classmethod
     def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu", separator: int | None = None) -> PassContext:
@@ -75,6 +79,12 @@ class PassContext:
             )
         is_regular = not lengths and labels_BT.shape[1] % REGULAR_TOKENS == 0
         return cls(positions=positions, lengths=lengths, is_regular=is_regular, is_distilled=is_distilled(labels_BT))
+
+    def divided(self, share: TokenShare) -> PassContext:
+        """Return the context of a context parallel rank's tokens of these rows."""
+        ids, positions, text = map(share.cut, (self.ids, self.positions, self.text))
+        keys = None if self.keys is None else replace(self.keys, first_token=share.own.start)
+        return replace(self, ids=ids, positions=positions, text=text, keys=keys, share=share)
 
     def of_odd_rows(self) -> PassContext:
         """Return the context of either half of a distilled microbatch."""
@@ -145,6 +155,7 @@ class StageModule(nn.Module, ABC):
         With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
         An `objective` gives another loss.
         The loss of a distilled microbatch is the mean KL divergence of its odd rows from the base model.
+        With context parallelism, x has this rank's tokens, and the labels and the loss are those of whole rows.
         """
         if context.is_distilled:
             return self._beside_base(x, labels_BT, context.of_odd_rows())
@@ -153,14 +164,30 @@ class StageModule(nn.Module, ABC):
             if self.balance is not None:
                 self.balance.add_to(sums)
             y = sums.attached(y)
-        return y if self.head is None else self.head(y, labels_BT, objective)
+        return self._through_head(y, labels_BT, objective, context.share)
 
     def _beside_base(self, x: Tensor, labels_BT: Tensor | None, half: PassContext) -> Tensor:
         with torch.no_grad(), without_adapters(self):
             base = self.hidden(x[0::2].contiguous(), None, half)
         tuned = self.hidden(x[1::2].contiguous(), None, half)
         y = torch.stack((base, tuned), 1).flatten(0, 1)
-        return y if self.head is None else self.head(y, labels_BT, is_distilled=True)
+        return self._through_head(y, labels_BT, None, half.share, is_distilled=True)
+
+    def _through_head(
+        self,
+        y: Tensor,
+        labels_BT: Tensor | None,
+        objective: Objective | None,
+        share: TokenShare | None,
+        *,
+        is_distilled: bool = False,
+    ) -> Tensor:
+        if self.head is None:
+            return y
+        if share is not None and labels_BT is not None:
+            return divided_loss(self.head, y, labels_BT, objective, share, is_distilled=is_distilled)
+        output: Tensor = self.head(y, labels_BT, objective, is_distilled=is_distilled)
+        return output
 
     @abstractmethod
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:

@@ -127,18 +127,21 @@ class _Draws(TorchDispatchMode):
             return random_bits(self._keys_of_tokens(shape[0], device), shape[1:])
         keys = self.next_keys()
         if len(shape) == 3 and tuple(shape[:2]) == (tokens, rows) and tokens != rows:  # without `batch_first`
-            return random_bits(keys.tensor(device), (tokens, shape[2])).transpose(0, 1)
+            return random_bits(keys.tensor(device), (tokens, shape[2]), (keys.first_token,)).transpose(0, 1)
         if len(shape) == 4 and shape[0] == rows and _own_heads.get():  # the probabilities of unfused attention
             return random_bits(_keys_of_heads(keys, shape[1], device), shape[2:])
         if shape and shape[0] % rows == 0:  # the rows may be joined with the heads, as in [B x N, T, T]
-            return random_bits(keys.tensor(device), (shape[0] // rows, *shape[1:])).view(*shape)
+            starts = [0] * len(shape)
+            if tokens in shape[1:]:
+                starts[shape.index(tokens, 1)] = keys.first_token
+            return random_bits(keys.tensor(device), (shape[0] // rows, *shape[1:]), starts).view(*shape)
         return random_bits(keys.of_step(device), shape)
 
     def _keys_of_tokens(self, count: int, device: torch.device) -> Tensor:
         places = torch.arange(self._rows * self._tokens, device=device)
         if self._token_keys is None:
             keys_B = self._keys.at("tokens").tensor(device)
-            self._token_keys = joined(keys_B[places // self._tokens], places % self._tokens)
+            self._token_keys = joined(keys_B[places // self._tokens], places % self._tokens + self._keys.first_token)
         if self._gather is not None and self._gather[0] == count:
             places = self._gather[1](places)
         keys_n = self._token_keys[places]

@@ -79,8 +79,9 @@ class PassSums:
     Args:
         labels_BT: those of these rows.
         microbatches: the number of microbatches in the step, whose mean is trained on.
-        share: the part of the microbatch's rows that these are.
-        sum_over_ranks: replaces a tensor by its sum over the ranks that have the microbatch's rows.
+        share: the part of the microbatch's tokens that this rank computes.
+        sum_over_ranks: replaces a tensor by its sum over the ranks that have the microbatch's tokens.
+        tokens: those of each row that this rank computes.
     """
 
     def __init__(
@@ -89,7 +90,9 @@ class PassSums:
         microbatches: int,
         share: float = 1.0,
         sum_over_ranks: Callable[[Tensor], object] = lambda tensor: None,
+        tokens: slice = slice(None),
     ) -> None:
+        self._tokens = tokens
         self._labels_BT = labels_BT
         self._microbatches = microbatches
         self.share = share
@@ -144,7 +147,7 @@ class PassSums:
     def real_tokens(self) -> npt.NDArray[np.bool_] | None:
         """Return which of the N tokens are no padding; None if all are."""
         text_BT = None if self._labels_BT is None else text_mask(self._labels_BT)
-        return None if text_BT is None else text_BT.flatten()
+        return None if text_BT is None else text_BT[:, self._tokens].flatten()
 
     def _of_text(self, value: Tensor) -> tuple[Tensor, Tensor]:
         """Return a value for each token with zeros for padding, whose own may be NaN, and the tokens' weights."""

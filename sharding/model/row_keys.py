@@ -14,6 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import zip_longest
 
 import torch
 from torch import Tensor
@@ -32,6 +33,8 @@ class RowKeys:
     """The seed and the step, and then where in the model the numbers are drawn."""
     rows: range
     """The numbers of the rows in their step."""
+    first_token: int = 0
+    """Where in each row the tokens of the pass begin."""
 
     @classmethod
     def of(cls, seed: int, id: PassId | None, microbatch_size: int, rows: range) -> RowKeys | None:
@@ -69,13 +72,16 @@ def _mixed(x: Tensor) -> Tensor:
     return x ^ (x >> 16)
 
 
-def random_bits(keys: Tensor, sizes: Sequence[int]) -> Tensor:
-    """Return uniform int32 values of the shape [*keys.shape, *sizes]."""
-    *outer, last = sizes or (1,)
-    for size in outer:
-        keys = joined(keys[..., None], torch.arange(size, device=keys.device))
+def random_bits(keys: Tensor, sizes: Sequence[int], starts: Sequence[int] = ()) -> Tensor:
+    """Return uniform int32 values of the shape [*keys.shape, *sizes].
+
+    starts: the coordinates of the first value, if these are a part of a larger tensor.
+    """
+    *outer, last = (range(start, start + size) for size, start in zip_longest(sizes or (1,), starts, fillvalue=0))
+    for axis in outer:
+        keys = joined(keys[..., None], torch.arange(axis.start, axis.stop, device=keys.device))
     # Only this product has the full size. It wraps around, and an odd factor permutes the values modulo 2**32.
-    factors = _mixed(torch.arange(1, last + 1, device=keys.device) << 8) | 1
+    factors = _mixed(torch.arange(last.start + 1, last.stop + 1, device=keys.device) << 8) | 1
     bits = (keys - 2**31).int()[..., None] * (factors - 2**31).int()
     return bits if sizes else bits[..., 0]
 

@@ -37,6 +37,7 @@ from sharding.parallel.sequence import all_tokens, enter_layer, own_tokens
 from sharding.plan.partition import StageSpec, whole_stage
 from sharding.plan.presets import check_model
 from sharding.plan.tensor_split import check_tensor_parallel
+from sharding.plan.token_split import check_context_parallel
 from sharding.pretrained.names import is_adapter
 
 
@@ -178,6 +179,7 @@ def build_stage(
     """
     check_model(model)
     check_tensor_parallel(model, group.size)
+    check_context_parallel(model, context_ranks.size)
     dtype = getattr(torch, DTYPES[model.dtype].torch_name)
     stage = empty_stage(model, spec, device, group, expert_ranks, context_ranks)
     if device == "meta":

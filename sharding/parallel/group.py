@@ -55,22 +55,22 @@ ALONE = TensorParallelGroup()
 """The group of a shard without that kind of split."""
 
 
-def copy_to_ranks(x: Tensor, group: TensorParallelGroup) -> Tensor:
+def copy_to_ranks(x: Tensor, group: RankGroup) -> Tensor:
     """Return x. Its gradient is the sum over the ranks, each of which computes a part of what follows."""
     return x if group.size == 1 else _apply(_CopyToRanks, x, group)
 
 
-def sum_over_ranks(x: Tensor, group: TensorParallelGroup) -> Tensor:
+def sum_over_ranks(x: Tensor, group: RankGroup) -> Tensor:
     """Return the sum of x over the ranks, which all of them receive. The gradient is passed on as it is."""
     return x if group.size == 1 else _apply(_SumOverRanks, x, group)
 
 
-def _apply(function: Any, x: Tensor, group: TensorParallelGroup) -> Tensor:
+def _apply(function: Any, x: Tensor, group: RankGroup) -> Tensor:
     y: Tensor = function.apply(x, group)
     return y
 
 
-def _all_reduce(x: Tensor, group: TensorParallelGroup) -> Tensor:
+def _all_reduce(x: Tensor, group: RankGroup) -> Tensor:
     total = x.clone(memory_format=torch.contiguous_format)
     dist.all_reduce(total, group=group.processes)
     return total
@@ -78,7 +78,7 @@ def _all_reduce(x: Tensor, group: TensorParallelGroup) -> Tensor:
 
 class _CopyToRanks(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, group: TensorParallelGroup) -> Tensor:
+    def forward(ctx: Any, x: Tensor, group: RankGroup) -> Tensor:
         ctx.group = group
         return x.view_as(x)
 
@@ -89,7 +89,7 @@ class _CopyToRanks(torch.autograd.Function):
 
 class _SumOverRanks(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, group: TensorParallelGroup) -> Tensor:
+    def forward(ctx: Any, x: Tensor, group: RankGroup) -> Tensor:
         return _all_reduce(x, group)
 
     @staticmethod

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
+from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from itertools import groupby
@@ -27,6 +28,7 @@ from sharding.accelerators import accelerator
 from sharding.codecs.formats import Direction, message_format
 from sharding.dtypes import DTYPES
 from sharding.plan.tensor_split import proportional_ranges
+from sharding.plan.token_split import even_ranges
 
 RESULT = "result"
 MAX_UNREAD = 64
@@ -69,7 +71,7 @@ class Boundaries:
     # Sending, in the engine's thread
 
     def offer(self, job: Job, result_BTD: Tensor) -> Chunk:
-        """Offer this rank's rows of a job's result to its reader, and return their handle."""
+        """Offer this rank's part of a job's result to its reader, and return the handle of its rows and tokens."""
         try:
             readers = self._links.endpoint_of(job.reader).tensor_parallel
         except TransferError:  # the reader is lost, so nobody will ask
@@ -81,7 +83,7 @@ class Boundaries:
             self._results[key] = _Result(offer, len(range(self._place.tensor, readers, copies)))
             self._drop_old_results()
         rows, tokens, _ = result_BTD.shape
-        first_rank = self._rank - self._place.tensor
+        first_rank = self._rank - self._place.tensor - self._place.context * self._spec.local.tensor_parallel
         return np.array(
             [(self._endpoint, job.number, first_rank, copies, row, tokens) for row in range(rows)], np.int64
         )
@@ -96,23 +98,32 @@ class Boundaries:
     # Receiving
 
     def fetch(self, request: FetchTensor) -> tuple[Tensor, list[Future[None]]]:
-        """Begin to pull this rank's rows, in any thread. Call `keep` if all pulls succeed."""
+        """Begin to pull this rank's tokens of its rows, in any thread. Call `keep` if all pulls succeed."""
         spec = self._spec
         rows = proportional_ranges(len(request.handle), (1.0,) * spec.local.row_ranks)[self._place.rows]
         handle_BH = request.handle[rows.start : rows.stop].tolist()
         dtype = message_format(spec.codec.at(request.boundary), spec.model, Direction.FORWARD).plain_dtype
-        shape = (len(rows), handle_BH[0][Handle.TOKENS], spec.model.boundary_width)
+        all_tokens = handle_BH[0][Handle.TOKENS]
+        tokens = even_ranges(all_tokens, spec.local.context_parallel)[self._place.context]
+        shape = (len(rows), len(tokens), spec.model.boundary_width)
         device = self._links.device
         values_BTD = accelerator(device).arriving(shape, getattr(torch, DTYPES[dtype].torch_name), device)
+        try:
+            sender = self._links.endpoint_of(request.peer)
+        except TransferError as error:
+            failed: Future[None] = Future()
+            failed.set_exception(error)
+            return values_BTD, [failed]
         pulls = []
         filled = 0
         for first_rank, of_rank in groupby(handle_BH, lambda row: row[Handle.RANK]):
             first, *others = of_rank
-            target = values_BTD[filled : filled + 1 + len(others)]
-            filled += len(target)
-            rank = first_rank + self._place.tensor % first[Handle.COPIES]
-            start = first[Handle.ROW] * target[0].numel()
-            pulls.append(self._links.pull(request.peer, rank, (RESULT, first[Handle.JOB]), start, target))
+            rows_BTD = values_BTD[filled : filled + 1 + len(others)]
+            filled += len(rows_BTD)
+            for context, theirs in enumerate(even_ranges(all_tokens, sender.context_parallel)):
+                rank = first_rank + context * sender.tensor_parallel + self._place.tensor % first[Handle.COPIES]
+                for start, target in _pieces(rows_BTD, tokens, theirs, first[Handle.ROW]):
+                    pulls.append(self._links.pull(request.peer, rank, (RESULT, first[Handle.JOB]), start, target))
         return values_BTD, pulls
 
     def keep(self, request: FetchTensor, values_BTD: Tensor) -> None:
@@ -146,6 +157,23 @@ class Boundaries:
             for name, fetches in list(self._fetched.items()):
                 if all(of_step <= step for of_step, _ in fetches):
                     del self._fetched[name]
+
+
+def _pieces(rows_BTD: Tensor, own: range, theirs: range, first_row: int) -> Iterator[tuple[int, Tensor]]:
+    """Yield where in a sender's offer each piece of some rows begins, with the contiguous tensor that takes it.
+
+    own, theirs: the tokens that this rank and the sender have of each row.
+    first_row: the place of these rows in the offer.
+    """
+    if own == theirs:
+        yield first_row * rows_BTD[0].numel(), rows_BTD
+        return
+    common = range(max(own.start, theirs.start), min(own.stop, theirs.stop))
+    if not common:
+        return
+    for row, row_TD in enumerate(rows_BTD, first_row):
+        token = row * len(theirs) + common.start - theirs.start
+        yield token * row_TD.shape[1], row_TD[common.start - own.start : common.stop - own.start]
 
 
 def _name(handle_BH: Chunk) -> tuple[int, int]:

@@ -21,7 +21,7 @@ from actors.shards.direct.offers import Key
 from actors.shards.direct.sketch import project_on_device
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import MAX_AVERAGES, Chunk, Float32, KeptGradient, rank_ranges
-from actors.steps.shared.endpoints import has_handle
+from actors.steps.shared.endpoints import Handle, has_handle
 from actors.steps.shared.shard_jobs import Job
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Arrays
@@ -29,6 +29,7 @@ from sharding.codecs.shared_memory import share_memory
 from sharding.engine.accumulator import sum_of_squares
 from sharding.engine.checksum import checksum
 from sharding.engine.host_copies import copy_values
+from sharding.parallel.context import TokenShare
 from sharding.parallel.pieces import Piece
 from sharding.plan.partition import trained_parameters
 
@@ -136,8 +137,16 @@ class DirectRank:
         return (self.boundaries.offer(job, cast(Tensor, outputs[0])), *outputs[1:]), loss
 
     def peek(self, tensors: Arrays) -> Arrays:
-        """Return this rank's rows of a message with the fetched tensor in the place of a handle, for a check."""
-        return (cast(Chunk, self.boundaries.peek(tensors[0])), *tensors[1:]) if has_handle(tensors) else tensors
+        """Return this rank's whole rows of a message with the fetched tensor in the place of a handle, for a check.
+
+        A collective call of the context parallel ranks.
+        """
+        if not has_handle(tensors):
+            return tensors
+        values_BTD = self.boundaries.peek(tensors[0])
+        if (context := self._engine.ranks.context).size > 1:
+            values_BTD = TokenShare(context, int(tensors[0][0, Handle.TOKENS])).gather(values_BTD)
+        return (cast(Chunk, values_BTD), *tensors[1:])
 
     def sending_from_device(self) -> AbstractContextManager[None]:
         """See `StageEngine.sending_from_device`."""

@@ -28,6 +28,7 @@ class Endpoint:
     tensor_parallel: int = 1
     split: str = ""
     """Says how the ranks divide their stage. With equal splits, each rank needs only its counterpart."""
+    context_parallel: int = 1
 
 
 class Handle(IntEnum):
@@ -38,9 +39,9 @@ class Handle(IntEnum):
     """The id of the endpoint that has the row."""
     JOB = 1
     RANK = 2
-    """The first of the tensor parallel ranks that have it."""
+    """The first of the ranks that have it. Context parallel ranks have a part of its tokens each."""
     COPIES = 3
-    """The number of these ranks."""
+    """The number of tensor parallel ranks that offer the same tokens."""
     ROW = 4
     """Its place among that rank's rows."""
     TOKENS = 5
