@@ -35,10 +35,12 @@ class Sublayer:
     """A module of a layer that tensor parallelism splits, such as its attention."""
 
     path: str
-    divisions: tuple[Division, ...]
+    divisions: tuple[Division, ...] = ()
+    experts: tuple[str, ...] = ()
+    """The paths of the modules of fused experts in it. A rank holds some whole experts of each."""
     by_matrix: bool = False
-    """Whether its code needs all heads or columns, so that ranks exchange the result of each matrix. Otherwise its
-    output is the sum of what the ranks compute from their slices."""
+    """Whether its code needs all heads or columns, so that ranks exchange the result of each matrix, and that of the
+    experts. Otherwise its output is the sum of what the ranks compute from their slices."""
     takes_dropout: bool = True
     """Whether that sum also has the whole module's masks of dropout."""
 

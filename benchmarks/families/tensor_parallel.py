@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import json
 import sys
-import tempfile
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from pathlib import Path
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -24,13 +23,16 @@ from rich import get_console
 from torch import Tensor
 
 from benchmarks.families.tiny_models import FAMILIES, auto_class, tiny_config
+from benchmarks.local.processes import RankError, RankProcesses
 from sharding.config import ModelConfig
+from sharding.generation.generic_layers import BatchedModuleLayers, ModuleLayers, ModuleWeights
+from sharding.generation.layers import Span
 from sharding.generic.library import quietly
 from sharding.inspection.inspection import inspect_model
 from sharding.inspection.tiny_copy import first_line, random_values
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import PassContext, StageModule
-from sharding.model.kv_cache import KVCache
+from sharding.model.loading import Values
 from sharding.model.named_sums import PassSums
 from sharding.model.row_keys import RowKeys
 from sharding.model.stage import build_stage
@@ -46,6 +48,9 @@ PROMPT = 8
 BOUNDS = {"loss": 1e-5, "gradient": 1e-4, "logits": 1e-4}
 """The loss is in nats. A gradient's error is relative to its largest value, and so is that of generation's logits."""
 WAIT = timedelta(minutes=2)
+ROUNDING = 1e-7
+Results = tuple[Tensor, dict[str, Tensor], Tensor]
+"""The loss of a microbatch, the whole gradients, and the logits of a text that is continued."""
 
 
 @dataclass(frozen=True)
@@ -70,12 +75,17 @@ def tiny_model(family: str, **changes: Any) -> ModelConfig:
     return model
 
 
-def compare(cases: Sequence[Case], folder: Path) -> list[dict[str, float] | str]:
-    """Return each case's errors, or why it has failed. All have equally many ranks, and one set of processes."""
-    ranks = len(cases[0].weights)
-    torch.multiprocessing.spawn(_serve, (cases, folder), ranks)  # type: ignore[attr-defined,no-untyped-call]
-    results: list[dict[str, float] | str] = json.loads((folder / "results.json").read_text())
-    return results
+def compare(cases: Sequence[Case]) -> Iterator[dict[str, float] | str]:
+    """Yield each case's errors, or why it has failed. All have equally many ranks."""
+    left = list(cases)
+    while left:
+        ranks = len(left[0].weights)
+        with RankProcesses(_Rank, (ranks,), ranks) as processes:
+            try:
+                while left:
+                    yield processes.call("errors", left.pop(0))[0]
+            except RankError as error:  # the other ranks may still wait, so the next case gets new ones
+                yield str(error)
 
 
 def is_equal(result: dict[str, float] | str) -> bool:
@@ -83,31 +93,25 @@ def is_equal(result: dict[str, float] | str) -> bool:
     return not isinstance(result, str) and all(result[name] <= bound for name, bound in BOUNDS.items())
 
 
-def _serve(rank: int, cases: Sequence[Case], folder: Path) -> None:
-    torch.set_num_threads(1)
-    ranks = len(cases[0].weights)
-    dist.init_process_group("gloo", f"file://{folder / 'rendezvous'}", WAIT, ranks, rank)
-    results: list[dict[str, float] | str] = []
-    for case in cases:
-        try:
-            with quietly():
-                results.append(_errors(case, TensorParallelGroup(rank, case.weights)))
-        except Exception as error:  # it is reported, and the other cases still count
-            results.append(first_line(error))
-    if rank == 0:
-        (folder / "results.json").write_text(json.dumps(results))
-    dist.destroy_process_group()
+class _Rank:
+    def __init__(self, ranks: int, rank: int, rendezvous: str) -> None:
+        torch.set_num_threads(1)
+        dist.init_process_group("gloo", f"file://{rendezvous}", WAIT, ranks, rank)
+        self._rank = rank
+
+    def errors(self, case: Case) -> dict[str, float]:
+        with quietly():
+            found = _computed(case, TensorParallelGroup(self._rank, case.weights), _value)
+            return {} if self._rank else _errors(found, _computed(case, ALONE, _value))
 
 
-def _errors(case: Case, group: TensorParallelGroup) -> dict[str, float]:
-    loss, gradients, logits = _computed(case, group)
-    errors = dict.fromkeys(BOUNDS, 0.0)
-    if group.rank:
-        return errors
-    wanted_loss, wanted_gradients, wanted_logits = _computed(case, ALONE)
+def _errors(found: Results, wanted: Results) -> dict[str, float]:
+    loss, gradients, logits = found
+    errors = {}
+    wanted_loss, wanted_gradients, wanted_logits = wanted
     floor = 1e-2 * max(float(gradient.abs().max()) for gradient in wanted_gradients.values())  # some are only noise
     errors["loss"] = _error(loss, wanted_loss, 0.0) * float(wanted_loss)
-    errors["gradient"] = max(_error(gradients[name], wanted, floor) for name, wanted in wanted_gradients.items())
+    errors["gradient"] = max(_error(gradients[name], whole, floor) for name, whole in wanted_gradients.items())
     errors["logits"] = _error(logits, wanted_logits, 0.0)
     return errors
 
@@ -116,11 +120,9 @@ def _error(found: Tensor, wanted: Tensor, floor: float) -> float:
     return float(((found - wanted).abs().max() / wanted.abs().max().clamp(min=floor)).nan_to_num(torch.inf))
 
 
-def _computed(case: Case, group: TensorParallelGroup) -> tuple[Tensor, dict[str, Tensor], Tensor]:
-    """Return the loss of a microbatch, the whole gradients, and the logits of a text that is continued."""
+def _computed(case: Case, group: TensorParallelGroup, values: Values) -> Results:
     model = case.model
-    assert model.generic is not None
-    stage = build_stage(model, whole_stage(model), 0, group=group, values=_value)
+    stage = build_stage(model, whole_stage(model), 0, group=group, values=values)
     assert stage.head is not None
     stage.activation_checkpointing = case.recomputes
     stage.head.z_loss = case.z_loss
@@ -132,11 +134,39 @@ def _computed(case: Case, group: TensorParallelGroup) -> tuple[Tensor, dict[str,
     with PassSums(None, 1).collecting():
         loss = dropout.run(lambda: stage(ids_BT, None, labels_BT, context), PassId(1, 0), range(ROWS), TOKENS)
     loss.backward()  # type: ignore[no-untyped-call]
-    cache = KVCache()
-    with torch.no_grad():
-        pieces = torch.split(ids_BT[:1], [PROMPT, *[1] * (TOKENS - PROMPT)], 1)
-        own_BTV = dropout.run(lambda: torch.cat([stage(piece, cache) for piece in pieces], 1), None, range(1), TOKENS)
-    return loss.detach(), _whole_gradients(stage, group), stage.head.all_logits(own_BTV)
+    return loss.detach(), _whole_gradients(stage, group), _served_logits(model, group, values, ids_BT[0])
+
+
+@torch.inference_mode()
+def _served_logits(model: ModelConfig, group: TensorParallelGroup, values: Values, ids_T: Tensor) -> Tensor:
+    """Return the logits of a prompt and of single tokens after it, as serving computes them."""
+    assert model.generic is not None
+    spec = whole_stage(model)
+    weights = ModuleWeights(model, spec, group, "cpu")
+    for name, held in weights.slices.items():
+        weights.load(name, values(name, held.shape))
+    layers = BatchedModuleLayers(spec.layers) if model.generic.shares_passes else ModuleLayers()
+    rows = []
+    for first, stop in pairwise([0, *range(PROMPT, TOKENS + 1)]):
+        span = Span(0, slice(0, stop - first), first, ids_T[:stop].tolist())
+        rows.append(layers.forward(weights, [span], ids_T[first:stop], None))
+    return layers.logits(weights, torch.cat(rows))
+
+
+def _outcome(case: Case, result: dict[str, float] | str) -> str:
+    """A few random recurrent models amplify any rounding beyond BOUNDS. One rank shows that, with rounded weights."""
+    if is_equal(result):
+        return "equal"
+    if isinstance(result, str):
+        return "DIFFERENT"
+
+    def rounded(name: str, shape: Sequence[int]) -> Tensor:
+        return _value(name, shape) * (1 + ROUNDING * _value(f"bias of {name}", shape).sign())
+
+    with quietly():
+        control = _errors(_computed(case, ALONE, rounded), _computed(case, ALONE, _value))
+    is_noise = all(result[name] <= max(bound, 3 * control[name]) for name, bound in BOUNDS.items())
+    return "as near as one rank is to itself" if is_noise else "DIFFERENT"
 
 
 def _value(name: str, shape: Sequence[int]) -> Tensor:
@@ -173,31 +203,31 @@ def _description(model: ModelConfig) -> str:
     return f"a rank holds {held_share(model, (1.0, 1.0)):.2f} of the layers; by matrix: {' '.join(by_matrix) or 'none'}"
 
 
-def main(families: Sequence[str]) -> None:
-    """Print a line for each family, and the counts."""
-    counts: Counter[str] = Counter()
-
-    def report(family: str, outcome: str, details: object) -> None:
-        counts[outcome] += 1
-        get_console().print(f"{family}: {outcome}; {details}", markup=False, soft_wrap=True)
-
+def sweep(families: Sequence[str] = ()) -> Iterator[tuple[str, str, str]]:
+    """Yield each of these families, or of all that have a plan, with its outcome on two ranks and the details."""
     cases = {}
     for family in families or families_with_a_plan():
         try:
             model = tiny_model(family)
         except Exception as error:  # the common sizes do not fit every config
-            report(family, "not on one rank either", first_line(error))
+            yield family, "not on one rank either", first_line(error)
             continue
         try:
             check_tensor_parallel(model, 2)
         except ValueError as error:
-            report(family, "refused", error)
+            yield family, "refused", str(error)
             continue
         cases[family] = Case(replace(model, dropout=True))
-    with tempfile.TemporaryDirectory() as folder:
-        results = compare(list(cases.values()), Path(folder)) if cases else []
-    for (family, case), result in zip(cases.items(), results, strict=True):
-        report(family, "equal" if is_equal(result) else "DIFFERENT", f"{_description(case.model)}; {result}")
+    for (family, case), result in zip(cases.items(), compare(list(cases.values())), strict=True):
+        yield family, _outcome(case, result), f"{_description(case.model)}; {result}"
+
+
+def main(families: Sequence[str]) -> None:
+    """Print a line for each family, and the counts."""
+    counts: Counter[str] = Counter()
+    for family, outcome, details in sweep(families):
+        counts[outcome] += 1
+        get_console().print(f"{family}: {outcome}; {details}", markup=False, soft_wrap=True)
     get_console().print(dict(counts))
 
 

@@ -71,6 +71,7 @@ def packed(training: Training, **changes: Any) -> Training:
 
 
 ONE_KEY_HEAD = (("num_key_value_heads", 1),)
+UNEVEN = (*ONE_KEY_HEAD, ("num_attention_heads", 3), ("hidden_size", 24), ("attention_bias", True), ("mlp_bias", True))
 CASES = {
     "data/qwen3_moe": Case(packed(QWEN, rows=3), DATA),
     "data/deepseek_v3": Case(DEEPSEEK, DATA),
@@ -94,6 +95,11 @@ CASES = {
     "four/data_context": Case(packed(LLAMA), f"{DATA} {CONTEXT} {BUILT_IN}"),
     "more/tensor_lora": Case(packed(GEMMA, lora_rank=4), f"{TENSOR} {RECOMPUTED}"),
     "more/tensor_zero3": Case(packed(GEMMA), f"{DATA} {TENSOR} local.zero_stage=3"),
+    "more/tensor_uneven": Case(
+        replace(LLAMA, changes=UNEVEN), f"{TENSOR} local.tensor_shares=[2,1] local.zero_stage=0"
+    ),
+    "more/tensor_biases_zero3": Case(replace(LLAMA, changes=UNEVEN), f"{DATA} {TENSOR} local.zero_stage=3"),
+    "more/tensor_by_matrix": Case(Training("olmo2"), f"{DATA} {TENSOR} local.zero_stage=2"),
     "more/expert_recomputed": Case(QWEN, f"{EXPERT} {RECOMPUTED}"),
     "more/expert_zero3": Case(replace(QWEN, rows=5), f"{DATA} {EXPERT} local.zero_stage=3"),
     "more/context_one_key_head": Case(packed(GEMMA, changes=ONE_KEY_HEAD), f"{CONTEXT} {RECOMPUTED}"),

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec
+from sharding.plan.tensor_split import cache_copies
 from sharding.sampling.rule import SamplingRule, Score
 
 Array = npt.NDArray[Any]
@@ -134,7 +135,9 @@ def cache_bytes_per_token(model: ModelConfig, stage: StageSpec, local: LocalConf
     heads = model.num_kv_heads if local.tensor_parallel == 1 else model.num_heads
     size = 2 if local.compute_type(model.dtype, has_bf16=False) == "bf16" else 4
     if measured := model.measured(stage.layers):
-        return max(1, sum(one.cache for one in measured) * size // 4)
+        counts = [cache_copies(model, layer, local.tensor_weights) for layer in stage.layers]
+        in_fp32 = sum(round(costs.cache * count) for costs, count in zip(measured, counts, strict=True))
+        return max(1, in_fp32 * size // 4)
     if custom := model.custom:  # each rank keeps all inputs of a block that is not tokenwise
         copies = max(heads // model.num_kv_heads, local.tensor_parallel)
         return max(1, copies * size * sum(custom.kind(layer).cached for layer in stage.layers))

@@ -12,7 +12,7 @@ Legend: R ranks, N tokens of all rows, C columns.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial, partialmethod
@@ -22,15 +22,17 @@ import torch
 from torch import Tensor, nn
 
 from sharding.architecture import LayerKind, Role
+from sharding.config import ModelConfig
 from sharding.generic.conversion import override
+from sharding.generic.experts import place_experts
 from sharding.model.keyed_draws import own_heads
 from sharding.parallel.collectives import gather_rows
-from sharding.parallel.group import TensorParallelGroup
+from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, SlicedLinear
 from sharding.parallel.sequence import enter_layer, leave_layer
 from sharding.parallel.slices import ParameterSlice, SlicedWeight, whole_tensor
 from sharding.parallel.weight_gradients import shared_input
-from sharding.plan.tensor_split import held_ranges, proportional_ranges
+from sharding.plan.tensor_split import held_ranges, kv_head_copies, proportional_ranges, split_sublayers
 from sharding.sublayers import Division, Sublayer
 
 HEADS = ("num_heads", "num_attention_heads", "n_heads")
@@ -39,11 +41,23 @@ KV_GROUPS = ("num_key_value_groups", "num_kv_groups")
 """The attributes in which transformers' attention has its heads, and the query heads of each key/value head."""
 
 
-def slice_sublayer(layer: nn.Module, kind: LayerKind, sublayer: Sublayer, group: TensorParallelGroup) -> None:
-    """Leave a sublayer on the meta device only this rank's slices. It then computes this rank's term of the sum."""
+def slice_layer(
+    layer: nn.Module,
+    kind: LayerKind,
+    sublayers: Sequence[Sublayer],
+    group: TensorParallelGroup,
+    expert_ranks: RankGroup = ALONE,
+) -> None:
+    """Leave a layer on the meta device only this rank's slices. Each sublayer then computes its term of the sum."""
+    place_experts(layer, expert_ranks, group if any(sublayer.experts for sublayer in sublayers) else ALONE)
+    for sublayer in sublayers:
+        _slice_sublayer(layer, kind, sublayer, group)
+
+
+def _slice_sublayer(layer: nn.Module, kind: LayerKind, sublayer: Sublayer, group: TensorParallelGroup) -> None:
     tensors = {tensor.path: tensor for tensor in kind.tensors}
     for division in sublayer.divisions:
-        repeats = None if sublayer.by_matrix or not division.kv_heads else _set_heads(layer, division, group)
+        copies = [1] if sublayer.by_matrix or not division.kv_heads else _set_heads(layer, division, group)
         for path, held in held_ranges(kind, sublayer, division, group.weights, group.rank).items():
             tensor = tensors[path]
             module = layer.get_submodule(tensor.module)
@@ -59,8 +73,8 @@ def slice_sublayer(layer: nn.Module, kind: LayerKind, sublayer: Sublayer, group:
                     linear = kind_of_linear(inputs, outputs, held, group, bias=has_bias)
                 elif sublayer.by_matrix:
                     linear = _GatheredLinear(inputs, outputs, group, bias=has_bias)
-                elif repeats and path in division.kv_outputs:
-                    linear = _RepeatedHeadsLinear(inputs, outputs, held, repeats, bias=has_bias)
+                elif max(copies) > 1 and path in division.kv_outputs:
+                    linear = _RepeatedHeadsLinear(inputs, outputs, held, copies, bias=has_bias)
                 else:
                     linear = ColumnParallelLinear(inputs, outputs, held, bias=has_bias)
             layer.set_submodule(tensor.module, linear)
@@ -87,16 +101,28 @@ def connect_ranks(layer: nn.Module, sublayers: Sequence[Sublayer], group: Tensor
             vars(module)["held_slices"] = whole | vars(module).get("held_slices", {})
 
 
+def gradient_shares(model: ModelConfig, layers: Mapping[str, nn.Module], ranks: int) -> dict[nn.Module, float]:
+    """Return the share of an auxiliary loss's gradient that a rank gives each module inside a sum.
+
+    All ranks compute the whole loss of a router there, and their gradients are added.
+    """
+    shares: dict[nn.Module, float] = {}
+    for number, layer in layers.items():
+        for path, _ in _summed_modules(split_sublayers(model, int(number), ranks)):
+            shares |= dict.fromkeys(layer.get_submodule(path).modules(), 1 / ranks)
+    return shares
+
+
 def drawing_own_heads(sublayer: Sublayer, group: TensorParallelGroup) -> Any:
     """Return a context in which attention drops what these heads of the whole module would."""
     heads = next((division.units for division in sublayer.divisions if division.kv_heads), 0)
-    return own_heads(group.share(heads)) if heads else nullcontext()
+    return own_heads(group.share(heads)) if heads and group.size > 1 else nullcontext()
 
 
 def _summed_modules(sublayers: Sequence[Sublayer]) -> Iterator[tuple[str, Sublayer]]:
     for sublayer in sublayers:
-        if not sublayer.by_matrix:
-            yield sublayer.path, sublayer
+        for path in sublayer.experts if sublayer.by_matrix else (sublayer.path,):
+            yield path, sublayer
 
 
 def _summed_forward(
@@ -123,21 +149,15 @@ def _summed_forward(
     return (leave_layer(y[0], group), *y[1:])
 
 
-def _set_heads(layer: nn.Module, division: Division, group: TensorParallelGroup) -> list[int] | None:
-    """Tell attention how many heads it has now.
-
-    transformers gives all key/value heads equally many query heads. If this rank's do not have that, each query head
-    gets a copy of its own, and the result has the number of copies of each.
-    """
+def _set_heads(layer: nn.Module, division: Division, group: TensorParallelGroup) -> list[int]:
+    """Tell attention how many heads it has now, and return its `kv_head_copies`."""
     heads = group.share(division.units)
-    kv_head_of = [head * division.kv_heads // division.units for head in heads]
-    repeats = [kv_head_of.count(kv_head) for kv_head in dict.fromkeys(kv_head_of)]
-    is_even = len(set(repeats)) == 1
-    kv_heads = len(repeats) if is_even else len(heads)
+    copies = kv_head_copies(division, heads)
+    kv_heads = sum(copies)
     attributes = vars(layer.get_submodule(division.module))
     for names, count in ((HEADS, len(heads)), (KV_HEADS, kv_heads), (KV_GROUPS, len(heads) // kv_heads)):
         attributes.update({name: count for name in names if name in attributes})
-    return None if is_even else repeats
+    return copies
 
 
 def _slice_parameter(module: nn.Module, name: str, shape: tuple[int, ...], rows: range) -> None:
@@ -151,15 +171,15 @@ def _slice_parameter(module: nn.Module, name: str, shape: tuple[int, ...], rows:
 
 
 class _RepeatedHeadsLinear(ColumnParallelLinear):
-    """Computes keys or values, and returns each head as often as `repeats` says."""
+    """Computes keys or values, and returns each head as often as `copies` says."""
 
-    def __init__(self, inputs: int, outputs: int, held: range, repeats: Sequence[int], *, bias: bool) -> None:
+    def __init__(self, inputs: int, outputs: int, held: range, copies: Sequence[int], *, bias: bool) -> None:
         super().__init__(inputs, outputs, held, bias=bias)
-        self._repeats = repeats
+        self._copies = copies
 
     def forward(self, x: Tensor) -> Tensor:
-        heads = super().forward(x).chunk(len(self._repeats), -1)
-        return torch.cat([head for head, count in zip(heads, self._repeats, strict=True) for _ in range(count)], -1)
+        heads = super().forward(x).chunk(len(self._copies), -1)
+        return torch.cat([head for head, count in zip(heads, self._copies, strict=True) for _ in range(count)], -1)
 
 
 class _PartialLinear(SlicedLinear):

@@ -3,6 +3,9 @@
 The config's `base_model_tp_plan` names the matrices. Whether the code between them works on some of the heads or
 columns is tried on a tiny copy: the results of two unequal ranks must add up to that of the whole module. A module that
 fails is split matrix by matrix, which is right whatever its code does.
+
+Fused experts are always divided, as whole experts. If the module around them passes the trial, they share its exchange
+with the shared experts.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from sharding.dropout_rates import dropout_rates
 from sharding.generic.conversion import convert_layer
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
-from sharding.generic.tensor_parallel import KV_GROUPS, drawing_own_heads, slice_sublayer
+from sharding.generic.tensor_parallel import KV_GROUPS, drawing_own_heads, slice_layer
 from sharding.inspection.comparison import is_near
 from sharding.inspection.description import Inspected
 from sharding.inspection.tiny_copy import random_values, with_twice_the_heads
@@ -58,8 +61,23 @@ def find_sublayers(architecture: Architecture, tiny_config: Mapping[str, Any]) -
     found = []
     for number, sublayers in zip(numbers, planned, strict=True):
         sums = trial.sums(number, plan) if trial and sublayers else {}
-        found.append(tuple(_as_tried(sublayer, sums) for sublayer in sublayers))
+        blocks = [block for block in _blocks(sublayers) if block.path in sums]
+        others = [sublayer for sublayer in sublayers if not any(_is_inside(sublayer, block.path) for block in blocks)]
+        found.append(tuple(_as_tried(sublayer, sums) for sublayer in (*others, *blocks)))
     return tuple(found)
+
+
+def _blocks(sublayers: Sequence[Sublayer]) -> Iterator[Sublayer]:
+    """Yield each module that has fused experts, as one sublayer with its router and its shared experts."""
+    for path in dict.fromkeys(sublayer.path.rpartition(".")[0] for sublayer in sublayers if sublayer.experts):
+        inside = [sublayer for sublayer in sublayers if _is_inside(sublayer, path)]
+        if path and all(sublayer.path != path and (sublayer.experts or not sublayer.by_matrix) for sublayer in inside):
+            divisions = tuple(division for sublayer in inside for division in sublayer.divisions)
+            yield Sublayer(path, divisions, tuple(experts for sublayer in inside for experts in sublayer.experts))
+
+
+def _is_inside(sublayer: Sublayer, path: str) -> bool:
+    return f"{sublayer.path}.".startswith(f"{path}.")
 
 
 def _as_tried(sublayer: Sublayer, sums: Mapping[str, bool]) -> Sublayer:
@@ -79,10 +97,13 @@ def _layer_plan(model: Any, layers_path: str) -> dict[str, str]:
 
 
 def _planned(layer: nn.Module, kind: LayerKind, plan: Mapping[str, str]) -> list[Sublayer]:
-    """Return a sublayer for each module in which the plan slices matrices."""
+    """Return a sublayer for each module in which the plan slices matrices, and for each one of fused experts."""
     outputs: dict[str, dict[str, int]] = defaultdict(dict)
     inputs: dict[str, dict[str, int]] = defaultdict(dict)
+    experts = dict.fromkeys(tensor.module for tensor in kind.tensors if tensor.role is Role.EXPERTS)
     for tensor in kind.tensors:
+        if tensor.module in experts:
+            continue
         named = tensor.module if tensor.role is Role.LINEAR else tensor.path
         style = next((style for pattern, style in plan.items() if re.fullmatch(pattern, named)), None)
         parent = named.rpartition(".")[0]
@@ -91,7 +112,8 @@ def _planned(layer: nn.Module, kind: LayerKind, plan: Mapping[str, str]) -> list
         elif style in BY_INPUTS and tensor.role is Role.LINEAR:
             inputs[parent][tensor.path] = tensor.shape[1]
     paths = dict.fromkeys([*outputs, *inputs])
-    return [_sublayer(layer, path, outputs[path], inputs[path]) for path in paths]
+    sublayers = [_sublayer(layer, path, outputs[path], inputs[path]) for path in paths]
+    return sublayers + [Sublayer(path, experts=(path,), by_matrix=True) for path in experts]
 
 
 def _sublayer(layer: nn.Module, path: str, outputs: Mapping[str, int], inputs: Mapping[str, int]) -> Sublayer:
@@ -142,13 +164,13 @@ class _Trial:
         sublayers = [
             sublayer
             for sublayer in planned
-            if not sublayer.by_matrix and all(division.units > 1 for division in sublayer.divisions)
+            if sublayer.experts or not (sublayer.by_matrix or any(part.units == 1 for part in sublayer.divisions))
         ]
         groups = [TensorParallelGroup(rank, TRIED_WEIGHTS) for rank in range(len(TRIED_WEIGHTS))]
         values = dict(whole.named_parameters())
         ranks = {group: self._built(number, sublayers, group, values) for group in groups}
         found = {}
-        for sublayer in sublayers:
+        for sublayer in (*(sublayer for sublayer in sublayers if not sublayer.experts), *_blocks(planned)):
             terms = _Terms(whole, ranks, sublayer)
             if _holds(terms.replace_whole, call, wanted):
                 found[sublayer.path] = not self._has_dropout or _holds(terms.drop_alike)
@@ -181,8 +203,7 @@ class _Trial:
         """Return a rank's layer without its exchanges, with slices of these values or with random ones."""
         kind = self._architecture.kind(number)
         layer = convert_layer(copy.deepcopy(self._shell.layers[number]), kind.tensors)
-        for sublayer in sublayers:
-            slice_sublayer(layer, kind, sublayer, group)
+        slice_layer(layer, kind, sublayers, group)
         for name, held in parameter_slices(layer).items():
             owner, _, attribute = name.rpartition(".")
             if values is None:

@@ -83,12 +83,16 @@ class ExpertBalance:
     Args:
         model: a mixture whose routers are trained.
         layers: the stage's, by their numbers.
+        gradient_shares: this rank's share of the loss's gradient, for routers inside of a split sublayer.
     """
 
-    def __init__(self, model: ModelConfig, layers: Mapping[str, nn.Module]) -> None:
+    def __init__(
+        self, model: ModelConfig, layers: Mapping[str, nn.Module], gradient_shares: Mapping[nn.Module, float]
+    ) -> None:
         assert model.generic is not None
         self._architecture = model.generic
         self._strength = model.balance_strength
+        self._gradient_shares = gradient_shares
         self._layers = [int(number) for number in layers if int(number) in model.generic.routed_layers]
         self._routed: dict[nn.Module, tuple[int, int, Any]] = {}
         """Router -> its layer, its K, and what it has returned in the pass under way."""
@@ -132,7 +136,10 @@ class ExpertBalance:
             is_softmax = type(router).__name__ in GIVES_PROBABILITIES
             p_NE = scores_NE.float() if is_softmax else scores_NE.softmax(1, dtype=torch.float32)
             own_E = (p_NE if real is None else p_NE * is_real_N1).sum(0)
-            terms.append(len(load_E) * (load_E * own_E).sum())
+            term = len(load_E) * (load_E * own_E).sum()
+            if share := self._gradient_shares.get(router):
+                term = term.detach() + share * (term - term.detach())
+            terms.append(term)
         all_routers = len(self._architecture.routed_layers) * len(layers) // len(set(layers))
         weight = self._strength / all_routers / sums.share
         sums.add_loss(BALANCE_LOSS, weight * torch.stack(terms).sum() / tokens.clamp(min=1).square())

@@ -23,10 +23,9 @@ from sharding.generic.attention import keep_attention_fused
 from sharding.generic.cache import InputCache, StageCache
 from sharding.generic.context_attention import divide_attention, divided_rows
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
-from sharding.generic.experts import place_experts
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
-from sharding.generic.tensor_parallel import connect_ranks, slice_sublayer
+from sharding.generic.tensor_parallel import connect_ranks, gradient_shares, slice_layer
 from sharding.generic.version import requirement
 from sharding.length_switch import length_switch
 from sharding.model.balance import ExpertBalance
@@ -101,7 +100,8 @@ class GenericStage(StageModule):
         self._has_dropout = model.has_dropout
         self._layer_drop = _take_layer_drop(self._shell.model)
         if model.balanced_layers and architecture.can_balance:
-            self.balance = ExpertBalance(model, dict(self.layers.items()))
+            layers = dict(self.layers.items())
+            self.balance = ExpertBalance(model, layers, gradient_shares(model, layers, group.size))
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
@@ -114,10 +114,8 @@ class GenericStage(StageModule):
                 f"`pip install '{requirement(model.transformers_version)}'`."
             )
         convert_layer(layer, tensors, self._shell.in_fp32)
-        place_experts(layer, self._expert_ranks)
         sublayers = split_sublayers(model, number, self._group.size)
-        for sublayer in sublayers:
-            slice_sublayer(layer, self._architecture.kind(number), sublayer, self._group)
+        slice_layer(layer, self._architecture.kind(number), sublayers, self._group, self._expert_ranks)
         for one in tensors:
             if model.lora_rank and one.is_target(model.lora_targets):
                 linear = layer.get_submodule(one.module)

@@ -57,12 +57,6 @@ def own_heads(heads: range) -> Iterator[None]:
         _own_heads.reset(token)
 
 
-def _keys_of_heads(keys: RowKeys, count: int, device: torch.device) -> Tensor:
-    """Return the keys [B, N] of this rank's heads."""
-    first = (_own_heads.get() or range(count)).start
-    return joined(keys.tensor(device)[:, None], torch.arange(first, first + count, device=device))
-
-
 def draws_numbers(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
     """Whether a call of one of torch's operators is random. Fused attention is only so with dropout."""
     if torch.Tag.nondeterministic_seeded not in func.tags:
@@ -128,8 +122,8 @@ class _Draws(TorchDispatchMode):
         keys = self.next_keys()
         if len(shape) == 3 and tuple(shape[:2]) == (tokens, rows) and tokens != rows:  # without `batch_first`
             return random_bits(keys.tensor(device), (tokens, shape[2]), (keys.first_token,)).transpose(0, 1)
-        if len(shape) == 4 and shape[0] == rows and _own_heads.get():  # the probabilities of unfused attention
-            return random_bits(_keys_of_heads(keys, shape[1], device), shape[2:])
+        if len(shape) == 4 and shape[0] == rows and (heads := _own_heads.get()):  # those of unfused attention
+            return random_bits(keys.tensor(device), (1, *shape[1:]), (0, heads.start, 0)).view(*shape)
         if shape and shape[0] % rows == 0:  # the rows may be joined with the heads, as in [B x N, T, T]
             starts = [0] * len(shape)
             if tokens in shape[1:]:
@@ -220,7 +214,9 @@ class _UnfusedAttention(TorchFunctionMode):
 
     def _attended(self, given: dict[str, Any]) -> Tensor:
         q_BNTH = given["query"]
-        keys_BN = _keys_of_heads(self._draws.next_keys(), q_BNTH.shape[1], q_BNTH.device)
+        first = (_own_heads.get() or range(0)).start
+        heads_N = torch.arange(first, first + q_BNTH.shape[1], device=q_BNTH.device)
+        keys_BN = joined(self._draws.next_keys().tensor(q_BNTH.device)[:, None], heads_N)
         scale = q_BNTH.shape[-1] ** -0.5 if given.get("scale") is None else given["scale"]
         mask = given.get("attn_mask")
         return attention_with_dropout(q_BNTH, given["key"], given["value"], mask, keys_BN, given["dropout_p"], scale)

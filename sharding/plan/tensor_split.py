@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise, product
 
 from sharding.architecture import LayerKind, Role
 from sharding.config import ModelConfig
+from sharding.plan.expert_split import held_experts
 from sharding.sublayers import Division, Sublayer, parse_sublayers
 
 
@@ -37,7 +39,7 @@ def _kv_heads(heads: range, group_size: int) -> range:
 
 
 def split_sublayers(model: ModelConfig, layer: int, ranks: int) -> list[Sublayer]:
-    """Return what this many ranks split in a layer of transformers, apart from its fused experts.
+    """Return what this many ranks split in a layer of transformers.
 
     Attention with fewer heads than ranks is split matrix by matrix.
     """
@@ -74,6 +76,28 @@ def held_ranges(
     return held
 
 
+def kv_head_copies(division: Division, heads: range) -> list[int]:
+    """Return how often attention with these query heads gets each key/value head that they read.
+
+    transformers gives all key/value heads equally many query heads. If these do not, each gets a copy of its own.
+    """
+    readers = list(Counter(head * division.kv_heads // division.units for head in heads).values())
+    return [1] * len(readers) if len(set(readers)) == 1 else readers
+
+
+def cache_copies(model: ModelConfig, layer: int, weights: Sequence[float]) -> float:
+    """Return how many times the ranks together keep the cache of a layer of transformers.
+
+    Only attention that splits both its keys and its values divides it. Latent attention keeps its input.
+    """
+    for sublayer in split_sublayers(model, layer, len(weights)):
+        for division in sublayer.divisions:
+            if len(division.kv_outputs) > 1 and not sublayer.by_matrix:
+                shares = proportional_ranges(division.units, weights)
+                return sum(sum(kv_head_copies(division, heads)) for heads in shares) / division.kv_heads
+    return len(weights)
+
+
 def held_values(model: ModelConfig, layer: int, weights: Sequence[float]) -> dict[str, float]:
     """Return the share that the largest rank holds of each split tensor in a layer of transformers, by its path."""
     assert model.generic is not None
@@ -85,6 +109,9 @@ def held_values(model: ModelConfig, layer: int, weights: Sequence[float]) -> dic
             for path, held in held_ranges(kind, sublayer, division, weights, rank).items():
                 size = tensors[path].shape[1 if path in division.inputs else 0]
                 shares[path] = max(shares.get(path, 0.0), len(held) / size)
+        for tensor in kind.tensors:
+            if tensor.role is Role.EXPERTS and tensor.module in sublayer.experts:
+                shares[tensor.path] = max(map(len, held_experts(tensor.experts, 1, weights)[0])) / tensor.experts
     return shares
 
 
