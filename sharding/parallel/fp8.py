@@ -76,12 +76,14 @@ def factor_types() -> FactorTypes:
 
 def cast_to_fp8(x_RC: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
     """Return the fields of the `Factor` of a matrix whose sizes are multiples of 16."""
-    from torchao.float8.float8_utils import tensor_to_scale, to_fp8_saturated
+    from torchao.float8.float8_utils import amax_to_scale, to_fp8_saturated
 
     for size in x_RC.shape:  # a compiled kernel for any sizes needs this fact for wide loads and stores
         torch._check(size % MULTIPLE == 0)
-    # Rows first: that spreads the reduction over the GPU, whatever the sizes are.
-    scale = tensor_to_scale(x_RC.abs().amax(1), dtype)
+    # Rows first: that spreads the reduction over the GPU, whatever the sizes are. The scale is the result of a
+    # reduction, too, or Inductor would repeat torchao's division in float64 in each thread of the cast.
+    largest = x_RC.abs().amax(1).view(MULTIPLE, -1).amax(1)
+    scale = amax_to_scale(largest, dtype).amin()
     values_RC = to_fp8_saturated(x_RC.float() * scale, dtype)
     return values_RC, values_RC.T.contiguous(), scale.reciprocal()
 

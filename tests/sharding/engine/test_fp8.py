@@ -132,7 +132,7 @@ def test_one_compiled_cast_for_each_type_serves_all_sizes(backend, monkeypatch):
     monkeypatch.setattr(fusions, "BACKEND", backend)
     compiled = fusions.Fusions()
     generator = torch.Generator().manual_seed(0)
-    for sizes, stance in [((32, 32), "default"), ((16, 80), "fail_on_recompile"), ((112, 16), "fail_on_recompile")]:
+    for sizes, stance in [((32, 32), "default"), ((48, 80), "fail_on_recompile"), ((112, 16), "fail_on_recompile")]:
         x = torch.randn(sizes, generator=generator).bfloat16()
         for dtype in set(fp8.factor_types()):
             fusions._compiled(fp8.cast_to_fp8, backend)  # torch.compile itself is refused under that stance

@@ -67,7 +67,7 @@ def test_a_gpu_casts_weights_once_for_each_change_and_never_waits():
     assert described == "Pretended GPU, bf16 with FP8 products"
     assert first.calls["_scaled_mm"] == second.calls["_scaled_mm"] == 3 * LAYERS
     assert second.product_flops[torch.float8_e5m2] == 2 * second.product_flops[torch.float8_e4m3fn]
-    assert first.calls["amax"] - second.calls["amax"] == LAYERS
+    assert first.calls["amin"] - second.calls["amin"] == LAYERS
     assert not [place for place in second.waits_at if "fp8" in place]
     assert kept == uncached and len(set(kept)) == 5
     emulating = engine_of(LocalConfig(device="cpu", dtype="fp8"))
