@@ -3,7 +3,7 @@
 Each training is a run of `tessera.testing.simulate` on the text of `scripts/bench quality`. The two of a seed begin
 with the same weights and read the same tokens. The control is the spread between the seeds in bf16.
 
-    python -m benchmarks.local.fp8_loss [--folder benchmarks/data] [--stored]
+    scripts/bench local --only fp8_loss [--folder benchmarks/data] [--stored]
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.quality.training import speeches
-from benchmarks.result_cache import PUBLISHED, ResultCache, add_stored_option
+from benchmarks.result_cache import PUBLISHED, ResultCache
 from tessera.testing import simulate
 
 SEEDS = (0, 1, 2)
@@ -60,13 +60,14 @@ def train(settings: list[str]) -> dict[str, Any]:
     return {"validation_losses": [*losses, result.validation_loss], "cpu_seconds": round(time.process_time() - began)}
 
 
-def measure(folder: Path, *, stored: bool = False, steps: int = STEPS) -> dict[str, float]:
-    """Train what `folder` lacks, and return the figures in nats. With `stored`, take results of any code."""
-    cache = ResultCache(folder.resolve() / FOLDER, show_stored=stored)
+def measure(folder: Path, given: argparse.Namespace) -> dict[str, float]:
+    """Train what `--folder` lacks, and return the figures in nats."""
+    results = given.folder or (PUBLISHED if given.stored else folder)
+    cache = ResultCache(results.resolve() / FOLDER, show_stored=given.stored)
     losses: dict[str, list[float]] = {"bf16": [], "fp8": []}
     for seed in SEEDS:
         for dtype, of_seeds in losses.items():
-            settings = [*RUN, f"train.steps={steps}", f"train.seed={seed}", f"local.dtype={dtype}"]
+            settings = [*RUN, f"train.steps={STEPS}", f"train.seed={seed}", f"local.dtype={dtype}"]
             training = cache.get(f"{dtype}-seed-{seed}", settings, partial(train, settings))
             of_seeds.append(training["validation_losses"][-1])
             sys.stderr.write(f"Seed {seed} in {dtype}: validation loss {of_seeds[-1]:.4f}\n")
@@ -79,21 +80,3 @@ def measure(folder: Path, *, stored: bool = False, steps: int = STEPS) -> dict[s
         "fp8_excess_loss_stdev": stdev(excess),
         "bf16_seed_stdev": stdev(losses["bf16"]),
     }
-
-
-def options(parser: argparse.ArgumentParser) -> None:
-    """Add the options of this part."""
-    parser.add_argument("--folder", type=Path, help="keep the finished trainings here, and reuse them")
-    add_stored_option(parser)
-
-
-def run(given: argparse.Namespace) -> dict[str, float]:
-    """Run this part."""
-    with tempfile.TemporaryDirectory() as temporary:
-        return measure(given.folder or (PUBLISHED if given.stored else Path(temporary)), stored=given.stored)
-
-
-if __name__ == "__main__":
-    command = argparse.ArgumentParser(description=__doc__)
-    options(command)
-    sys.stdout.writelines(f"{name}: {value:.4f}\n" for name, value in run(command.parse_args()).items())

@@ -27,6 +27,7 @@ def check_local(config: RunConfig) -> None:
     sequences = config.train.microbatch_size
     found = variants(config.local)
     most_ranks = max(local.tensor_parallel for local in found.values())
+    _check_fp8(config, found)
     for key, local in found.items():
         if local.device == "mps" and local.world_size > 1:
             splits = " and ".join(f"{key}.{name}" for name in SPLITS if getattr(local, name) > 1)
@@ -62,6 +63,22 @@ def check_local(config: RunConfig) -> None:
             check_conflicts(local.deepspeed, f"{key}.deepspeed")
         except ValueError as error:
             raise ConfigError(str(error)) from None
+
+
+def _check_fp8(config: RunConfig, found: dict[str, LocalConfig]) -> None:
+    """A twin allows for its own rounding, and FP8 moves a stage's gradient about as far as one in bf16 tolerates."""
+    in_fp8 = [key for key, local in found.items() if local.dtype == "fp8"]
+    if not in_fp8 or config.serve.only:
+        return
+    for key in in_fp8:
+        if found[key].device == "mps":
+            raise ConfigError(f"Apple's GPU cannot multiply in FP8: set {key}.dtype=auto.")
+    may_be_mixed = len(in_fp8) < len(found) or config.mesh.has_ticket or config.mesh.hosted
+    if may_be_mixed and config.layout.stages > 1 and config.consensus.check_share:
+        raise ConfigError(
+            f"Replicas of another type could take the rounding of {in_fp8[0]}.dtype=fp8 for wrong work: set "
+            f"{in_fp8[0]}.dtype=auto, or start the run with consensus.check_share=0."
+        )
 
 
 def check_deepspeed(local: LocalConfig) -> None:

@@ -75,7 +75,7 @@ _OTHERWISE = {
     "min_lr": "optimizer.min_lr_ratio takes a fraction of optimizer.lr",
     "global_batch_size train_batch_size": "A step has train.num_microbatches times train.microbatch_size sequences",
     "validation_split_percentage": "data.holdout takes a fraction, such as 0.05",
-    "bf16 fp16": "local.dtype takes the name of the type to compute with",
+    "bf16 fp16 fp8 float8": "local.dtype takes the name of the type to compute with",
     "report_to": "Set telemetry.wandb, telemetry.tensorboard or telemetry.mlflow",
     "load_in_4bit load_in_8bit": "model.frozen takes the type of the frozen weights, such as nf4",
     "train_on_inputs assistant_only_loss completion_only_loss": "Of a conversation, only the answers are learned",

@@ -17,7 +17,7 @@ from sharding.engine.process_group import check_bus
 from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import find_driver, fitting_build
 from sharding.measurement.processor_type import Multiplier, is_faster_in_bf16
-from sharding.packages import torch_command
+from sharding.packages import NO_TORCHAO, has_torchao, torch_command
 
 GIB = 1 << 30
 BF16_WIDTH = 1024
@@ -94,9 +94,11 @@ def prepare_device(
     """Try the selected device, and choose the type. A collective call: all ranks of a participant get the same type.
 
     With a `model` that may gain by it, `auto` measures a processor: for training, or for the products of `decodes`.
-    Raises UnusableGpuError and BusError.
+    Raises UnusableGpuError and BusError, and ModuleNotFoundError for FP8 without torchao.
     """
     in_fp8 = local.dtype == "fp8" and decodes is None  # generation stays in bf16
+    if in_fp8 and not has_torchao():
+        raise ModuleNotFoundError(NO_TORCHAO)
     if device == "cpu":
         measures = local.dtype == "auto" and model is not None and _may_gain_by_bf16(model, trains=not decodes)
         is_faster = measures and _on_all_ranks(is_faster_in_bf16(decodes), device, local)

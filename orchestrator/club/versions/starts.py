@@ -240,7 +240,7 @@ class Gathering:
             self.training.name,
             settings,
             data,
-            in_bf16=config.local.dtype in ("auto", "bf16"),
+            in_bf16=config.local.dtype in ("auto", "bf16", "fp8"),
             recomputes=config.local.recomputes,
             chosen=choice_sentence(self.config, config),
             s3=shared_service(settings),

@@ -293,7 +293,8 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     peak = engine.peak_memory() - before
     peak_flops = engine.peak_flops()
     stage = engine.spec.stage
-    config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
+    if not engine.computes_on.has_fp8_products:
+        config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
     planned_speeds = [tokens.size / predict(config, engine, peak_flops) for predict in PLANNED_SECONDS.all()]
     planned = stage_memory(Sections(**Sections.taken_from(config)), stage, on_gpu=True).gpu
     engine = _open_engine(replace(config, local=replace(config.local, compile=True)), 0)
