@@ -17,6 +17,7 @@ from sharding.config import ModelConfig
 from sharding.local_config import SPLITS, LocalConfig, OffloadPlace, Ranks, ZeroStage
 from sharding.plan.rank_share import layer_experts
 from sharding.plan.tensor_split import check_tensor_parallel
+from sharding.plan.token_split import check_context_parallel
 
 _AddedRanks = Annotated[Ranks, Field(exclude_if=lambda ranks: ranks == 1)]
 """Stored signatures cover degrees without such a field."""
@@ -67,12 +68,6 @@ def check_expert_parallel(model: ModelConfig, ranks: int) -> None:
             f"data_parallel={ranks}."
         )
     raise ValueError(f"this model has no experts for ranks to divide: use data_parallel={ranks}.")
-
-
-def check_context_parallel(model: ModelConfig, ranks: int) -> None:
-    """Raise ValueError, with a sentence that says what to change, if ranks cannot divide the model's tokens."""
-    if ranks > 1 and (model.block or model.ends):
-        raise ValueError("custom layers need whole sequences: use data_parallel, or more stages.")
 
 
 MODEL_CHECKS: dict[str, Callable[[ModelConfig, int], None]] = {
