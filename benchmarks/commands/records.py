@@ -14,7 +14,7 @@ from orchestrator.config.loading import as_dict
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import Recorder
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import SignedRun, Signing
+from tests.orchestrator.audit.verification.signed_run import SignedRun, Signing
 
 STEPS = (500, 5_000)
 MICROBATCHES = 256

@@ -19,7 +19,7 @@ from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import Recorder
-from tests.orchestrator.artifacts.verification.signed_run import SignedRun
+from tests.orchestrator.audit.verification.signed_run import SignedRun
 from tests.orchestrator.telemetry import runs
 
 SHORT = 1_000

@@ -18,7 +18,7 @@ COMMAND_MODULES = (
     "orchestrator.cli.commands.join",
     "orchestrator.cli.commands.members",
     "orchestrator.cli.commands.quickstart",
-    "orchestrator.cli.commands.records",
+    "orchestrator.audit.commands.records",
     "orchestrator.cli.commands.set",
     "orchestrator.cli.commands.setup",
     "orchestrator.cli.commands.slurm",
@@ -45,7 +45,7 @@ COMMAND_MODULES = (
     "orchestrator.open_run.commands.public_page",
     "orchestrator.planning.commands.plan",
 )
-"""In the order in which they declare. The core's come first, so that an extension can add an action to its commands."""
+"""In the order in which they declare. A command comes before the modules that add an action to it."""
 
 
 def offered_by_commands(name: str) -> list[Any]:

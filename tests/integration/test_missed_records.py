@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from actors.club.decision_archive import TURN_S
+from orchestrator.artifacts.proofs import proven_run
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.artifacts.verification import proven_run
-from orchestrator.artifacts.verification.contributions import contributions
+from orchestrator.audit.verification.contributions import contributions
 from orchestrator.club.folder.missed_records import MissedDecisions
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile

@@ -11,6 +11,7 @@ EXTENSIONS = (
     "actors.steps.club",
     "actors.steps.large_mesh",
     "actors.steps.open_run",
+    "orchestrator.audit",
     "orchestrator.club",
     "orchestrator.inference",
     "orchestrator.open_run",

@@ -31,7 +31,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import checked_name
 from checkpoint.storage.written_paths import UnusableFolderError
-from orchestrator.artifacts.verification.proven_run import Checker, DecisionChain
+from orchestrator.artifacts.proofs.proven_run import Checker, DecisionChain
 from orchestrator.telemetry.ledger.genesis import Genesis, fingerprint
 from sharding.config import LayoutConfig, ModelConfig
 from sharding.plan.layer_shares import LayerShares

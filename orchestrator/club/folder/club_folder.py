@@ -17,7 +17,7 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.artifacts.verification.progress import Shown, not_shown
+from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import is_stray
 from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies, begun_genesis, files_by_run

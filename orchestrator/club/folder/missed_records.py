@@ -20,10 +20,10 @@ from checkpoint.format.errors import StoreError
 from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.proofs.proven_run import DecisionChain, follow, proofs_of
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.artifacts.verification.progress import Shown, not_shown
-from orchestrator.artifacts.verification.proven_run import DecisionChain, follow, proofs_of
-from orchestrator.artifacts.verification.served_tokens import members_of, why_invalid
+from orchestrator.audit.verification.progress import Shown, not_shown
+from orchestrator.audit.verification.served_tokens import members_of, why_invalid
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.participants.report import report_folder
 from orchestrator.telemetry.ledger import serving_file

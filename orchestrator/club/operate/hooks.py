@@ -15,7 +15,7 @@ from orchestrator.artifacts.trustee.members import store_named
 
 if TYPE_CHECKING:
     from actors.interface.status import MeshStatus
-    from orchestrator.artifacts.shares.division import VersionData
+    from orchestrator.audit.shares.division import VersionData
     from orchestrator.club.folder.club_folder import ClubFolder
     from orchestrator.config.run_config import RunConfig
     from orchestrator.run.doctor.finding import Finding
@@ -90,7 +90,7 @@ def version_data(place: str) -> list[VersionData]:
     """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
     if Path(place).exists() or not has_joined():
         return []
-    from orchestrator.artifacts.shares.division import VersionData
+    from orchestrator.audit.shares.division import VersionData
     from orchestrator.club.folder.club_folder import ClubFolder
 
     club = ClubFolder.find(place)

@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.artifacts.shares.division import whose_data
-from orchestrator.artifacts.verification.progress import reading_progress
+from orchestrator.audit.shares.division import whose_data
+from orchestrator.audit.verification.progress import reading_progress
 from orchestrator.club.folder.club_folder import ClubFolder, club_named, versions_json
 from orchestrator.club.folder.start import printable, score_lines
 from orchestrator.club.formats.versions import Version, version_of

@@ -16,11 +16,11 @@ from pydantic import TypeAdapter
 from rich.console import Console
 
 from actors.transport.security.identity import authority_id
-from orchestrator.artifacts.shares.division import percent_text
-from orchestrator.artifacts.shares.lineage import ranges_text
-from orchestrator.artifacts.verification.convictions import Convictions
-from orchestrator.artifacts.verification.proven_run import DecisionChain, proofs_of
-from orchestrator.artifacts.verification.tables import MAX_SHOWN
+from orchestrator.artifacts.proofs.convictions import Convictions
+from orchestrator.artifacts.proofs.proven_run import DecisionChain, proofs_of
+from orchestrator.audit.shares.division import percent_text
+from orchestrator.audit.shares.lineage import ranges_text
+from orchestrator.audit.verification.tables import MAX_SHOWN
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.open_run.public_page.folder import INDEX, SUMMARY, UPDATED, PageFolder
 from orchestrator.open_run.public_page.html import MAX_ROWS, row_cells

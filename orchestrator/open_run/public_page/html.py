@@ -16,8 +16,8 @@ from linkify_it import LinkifyIt
 from linkify_it.main import Match
 from markupsafe import Markup
 
-from orchestrator.artifacts.shares.division import percent_text
-from orchestrator.artifacts.shares.lineage import ranges_text
+from orchestrator.audit.shares.division import percent_text
+from orchestrator.audit.shares.lineage import ranges_text
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.open_run.public_page.folder import PREVIEW, SUMMARY, UPDATED, file_url

@@ -11,7 +11,7 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.verification.proven_run import DecisionChain, proofs_of
+from orchestrator.artifacts.proofs.proven_run import DecisionChain, proofs_of
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.working_folder import restore_working_folder

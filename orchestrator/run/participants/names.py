@@ -10,7 +10,6 @@ import unicodedata
 from collections.abc import Iterable
 
 from checkpoint.format.names import NAME_CHARACTERS, ascii_name
-from orchestrator.artifacts.verification.people import SITE_NAME
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.site_shares import site_group
 
@@ -118,6 +117,8 @@ _SECOND = [
     "wren",
     "yak",
 ]
+SITE_NAME = 32
+"""The characters that the name of a site has at most."""
 
 
 def run_name() -> str:

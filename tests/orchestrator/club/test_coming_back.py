@@ -17,7 +17,7 @@ from checkpoint.format.names import WRITER_NAME, ascii_name
 from checkpoint.sealing.keys import PublicKey
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.members import kept_here, member_key
-from orchestrator.artifacts.verification.people import people_of
+from orchestrator.audit.verification.people import people_of
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import DEFAULTS

@@ -15,12 +15,13 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.proofs import proven_run
 from orchestrator.artifacts.saved.best import best_checkpoint
-from orchestrator.artifacts.shares import stored_runs
-from orchestrator.artifacts.shares.division import shares_of
-from orchestrator.artifacts.shares.lineage import lineage_of
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.artifacts.verification import proven_run, served_tokens
+from orchestrator.audit.shares import stored_runs
+from orchestrator.audit.shares.division import shares_of
+from orchestrator.audit.shares.lineage import lineage_of
+from orchestrator.audit.verification import served_tokens
 from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity

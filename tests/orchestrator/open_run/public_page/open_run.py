@@ -19,7 +19,7 @@ from orchestrator.open_run.public_page.writer import PageWriter
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import Signing
+from tests.orchestrator.audit.verification.signed_run import Signing
 
 ADA = "a" * 16
 BEN = "b" * 16

@@ -17,10 +17,10 @@ from actors.interface.status import ContributorStatus
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Owner
 from checkpoint.format.errors import StoreError
-from orchestrator.artifacts.shares.division import Share, shares_of
-from orchestrator.artifacts.shares.lineage import lineage_of
-from orchestrator.artifacts.shares.statement import Statement
-from orchestrator.artifacts.shares.stored_runs import StoredRuns
+from orchestrator.audit.shares.division import Share, shares_of
+from orchestrator.audit.shares.lineage import lineage_of
+from orchestrator.audit.shares.statement import Statement
+from orchestrator.audit.shares.stored_runs import StoredRuns
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.evaluations import Figure

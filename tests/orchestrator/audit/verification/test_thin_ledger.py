@@ -12,8 +12,8 @@ from actors.steps.consensus.proof import Proof, ProvenDecision
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from tests.actors.steps.support.large import history
-from tests.orchestrator.artifacts.verification.signed_run import SignedRun, credit, edit
-from tests.orchestrator.artifacts.verification.test_verify import verified
+from tests.orchestrator.audit.verification.signed_run import SignedRun, credit, edit
+from tests.orchestrator.audit.verification.test_verify import verified
 
 
 @pytest.fixture

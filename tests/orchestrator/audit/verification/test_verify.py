@@ -17,7 +17,7 @@ from orchestrator.run.participants.founding import genesis_of
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from orchestrator.telemetry.report.report import Report
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import STEPS, SignedRun, credit, edit
+from tests.orchestrator.audit.verification.signed_run import STEPS, SignedRun, credit, edit
 
 
 @pytest.fixture

@@ -10,13 +10,13 @@ import pytest
 
 from actors.steps.consensus.decision import Decision
 from benchmarks.soak.command import reachable_bytes
-from orchestrator.artifacts.verification import report_check
-from orchestrator.artifacts.verification.proven_run import follow
+from orchestrator.artifacts.proofs.proven_run import follow
+from orchestrator.audit.verification import report_check
 from orchestrator.cli.main import main
 from orchestrator.telemetry.ledger.ledger_file import Ledger
 from orchestrator.telemetry.report import step_series
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import COUNTED, SignedRun, edit
+from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, edit
 
 pytestmark = pytest.mark.slow
 SPIKE, ROLLBACK, STEPS = 10, 37, 90

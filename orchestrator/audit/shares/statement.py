@@ -22,11 +22,11 @@ from rich.text import Text
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.membership import InvitationRevoked
 from orchestrator.artifacts.export.places import REPORT
-from orchestrator.artifacts.shares.division import Share, divided, percent_text
-from orchestrator.artifacts.shares.lineage import CountedRun, Lineage, ranges_text
-from orchestrator.artifacts.shares.period import Counted
-from orchestrator.artifacts.verification.served_tokens import KeyUsage, merged_usage
-from orchestrator.artifacts.verification.tables import MAX_SHOWN, keys_text, usage_table
+from orchestrator.audit.shares.division import Share, divided, percent_text
+from orchestrator.audit.shares.lineage import CountedRun, Lineage, ranges_text
+from orchestrator.audit.shares.period import Counted
+from orchestrator.audit.verification.served_tokens import KeyUsage, merged_usage
+from orchestrator.audit.verification.tables import MAX_SHOWN, keys_text, usage_table
 from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.environment.output.plain_names import spreadsheet_text, visible
 from orchestrator.telemetry.ledger.ledger_file import NAME

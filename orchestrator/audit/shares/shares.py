@@ -19,12 +19,12 @@ from rich.console import Console
 
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.export.places import REPORT, find_checkpoint
-from orchestrator.artifacts.shares.division import VersionData, data_of, shares_of, stated_rule, whose_data
-from orchestrator.artifacts.shares.lineage import Lineage, lineage_of, newest_resume
-from orchestrator.artifacts.shares.period import Counted, read_counted, save_statement
-from orchestrator.artifacts.shares.statement import Statement, disputes_of
-from orchestrator.artifacts.shares.stored_runs import StoredRun, StoredRuns
-from orchestrator.artifacts.verification.progress import reading_progress
+from orchestrator.audit.shares.division import VersionData, data_of, shares_of, stated_rule, whose_data
+from orchestrator.audit.shares.lineage import Lineage, lineage_of, newest_resume
+from orchestrator.audit.shares.period import Counted, read_counted, save_statement
+from orchestrator.audit.shares.statement import Statement, disputes_of
+from orchestrator.audit.shares.stored_runs import StoredRun, StoredRuns
+from orchestrator.audit.verification.progress import reading_progress
 from orchestrator.data.formats.encodings import as_utf8
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.ledger.genesis import LedgerError

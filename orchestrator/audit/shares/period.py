@@ -16,8 +16,8 @@ from typing import Any, Literal
 from pydantic import NonNegativeInt, TypeAdapter
 
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.artifacts.shares.lineage import CountedRun
-from orchestrator.artifacts.verification.served_tokens import KeyUsage
+from orchestrator.audit.shares.lineage import CountedRun
+from orchestrator.audit.verification.served_tokens import KeyUsage
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 

@@ -6,9 +6,7 @@ import re
 from collections.abc import Mapping
 
 from checkpoint.format.names import ascii_name
-
-SITE_NAME = 32
-"""The characters that the name of a site has at most."""
+from orchestrator.run.participants.names import SITE_NAME
 
 
 def people_of(names: Mapping[str, str], groups: Mapping[str, str]) -> dict[str, str]:

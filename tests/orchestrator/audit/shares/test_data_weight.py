@@ -6,10 +6,10 @@ from fractions import Fraction
 
 import pytest
 
-from orchestrator.artifacts.shares.division import VersionData, shares_of
-from orchestrator.artifacts.shares.lineage import lineage_of
-from orchestrator.artifacts.shares.shares import Payees
-from orchestrator.artifacts.shares.stored_runs import StoredRuns
+from orchestrator.audit.shares.division import VersionData, shares_of
+from orchestrator.audit.shares.lineage import lineage_of
+from orchestrator.audit.shares.shares import Payees
+from orchestrator.audit.shares.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from tests.orchestrator.club.conftest import finished  # noqa: F401

@@ -23,8 +23,8 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.report import open_telemetry, report_folder
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.shares.test_shares import served
-from tests.orchestrator.artifacts.verification.signed_run import COUNTED, SignedRun, credit, edit
+from tests.orchestrator.audit.shares.test_shares import served
+from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, credit, edit
 from tests.orchestrator.telemetry.runs import participants, status
 
 pytestmark = pytest.mark.slow

@@ -23,7 +23,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.places import REPORT
 from orchestrator.artifacts.saved.places import nearby
-from orchestrator.artifacts.verification.served_tokens import LEDGERS
+from orchestrator.audit.verification.served_tokens import LEDGERS
 from orchestrator.config.loading import config_hash, from_yaml
 from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.migrations.stored_settings import as_hashed

@@ -23,15 +23,15 @@ from actors.run_events.membership import InvitationRevoked
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.artifacts.shares.division import divided, read_amount
-from orchestrator.artifacts.shares.stored_runs import StoredRuns
-from orchestrator.artifacts.verification.served_tokens import Members, served_tokens
+from orchestrator.audit.shares.division import divided, read_amount
+from orchestrator.audit.shares.stored_runs import StoredRuns
+from orchestrator.audit.verification.served_tokens import Members, served_tokens
 from orchestrator.cli.main import main
 from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import COUNTED, SignedRun
+from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun
 
 pytestmark = pytest.mark.slow
 RELEASES = Path(__file__).parents[3] / "releases"
@@ -194,7 +194,7 @@ def test_decisions_that_are_missing_or_repeated_are_named(tmp_path, shares):
 
 
 def test_a_served_token_weighs_as_much_as_its_own_stage(tmp_path, shares, monkeypatch):
-    monkeypatch.setattr("orchestrator.artifacts.shares.division.parameters_of", lambda genesis: [1000, 3000])
+    monkeypatch.setattr("orchestrator.audit.shares.division.parameters_of", lambda genesis: [1000, 3000])
     served(run := trained(tmp_path, "run", range(1)))
     answer = shares(run.report)  # 400 trained tokens weigh 1200, and 100 served ones 100
     assert column(answer, "serving_share") == {"A": 25 / 1300, "B": 0, "C": 75 / 1300, "D": 0}

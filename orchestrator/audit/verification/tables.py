@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.artifacts.verification.contributions import Contribution
-from orchestrator.artifacts.verification.served_tokens import KeyUsage, Served
+from orchestrator.audit.verification.contributions import Contribution
+from orchestrator.audit.verification.served_tokens import KeyUsage, Served
 from orchestrator.environment.output.plain_names import visible
 
 MAX_SHOWN = 20

@@ -14,9 +14,9 @@ from typing import Any
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.timeline import timeline_of
-from orchestrator.artifacts.verification.contributions import Contribution, contributions, parameters_of
-from orchestrator.artifacts.verification.progress import Shown, not_shown
-from orchestrator.artifacts.verification.proven_run import ProvenRun, follow
+from orchestrator.artifacts.proofs.proven_run import ProvenRun, follow
+from orchestrator.audit.verification.contributions import Contribution, contributions, parameters_of
+from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.ledger.cuts import (
     CUTS,

@@ -16,11 +16,11 @@ from actors.steps.consensus.committed_view import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.shares.shares import show_shares
-from orchestrator.artifacts.shares.stored_runs import StoredRun
-from orchestrator.artifacts.verification import progress
-from orchestrator.artifacts.verification.cuts import ProvenTraining
-from orchestrator.artifacts.verification.proven_run import follow
+from orchestrator.artifacts.proofs.proven_run import follow
+from orchestrator.audit.shares.shares import show_shares
+from orchestrator.audit.shares.stored_runs import StoredRun
+from orchestrator.audit.verification import progress
+from orchestrator.audit.verification.cuts import ProvenTraining
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
@@ -28,7 +28,7 @@ from orchestrator.telemetry.ledger.cuts import cut_folder, first_era
 from orchestrator.telemetry.ledger.genesis import fingerprint
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.artifacts.verification.signed_run import COUNTED, SignedRun, Signing
+from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, Signing
 
 
 class Cuts:

@@ -12,8 +12,8 @@ from fractions import Fraction
 
 from pydantic import TypeAdapter, ValidationError
 
-from orchestrator.artifacts.shares.lineage import CountedRun
-from orchestrator.artifacts.verification.contributions import parameters_of
+from orchestrator.audit.shares.lineage import CountedRun
+from orchestrator.audit.verification.contributions import parameters_of
 from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.ledger.shares_config import SharesConfig

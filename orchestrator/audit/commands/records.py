@@ -16,7 +16,7 @@ from orchestrator.cli.declaring import Commands, Group
 from sharding.extensions import Hook
 
 if TYPE_CHECKING:
-    from orchestrator.artifacts.shares.division import VersionData
+    from orchestrator.audit.shares.division import VersionData
 
 
 _VERSION_DATA: Hook[Callable[[str], list[VersionData]]] = Hook("orchestrator", "operate.hooks", "version_data")
@@ -72,14 +72,14 @@ def declare(commands: Commands) -> None:
 
 
 def _verify(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.verification.verify import verify_run
+    from orchestrator.audit.verification.verify import verify_run
 
     return verify_run(options.run, options.owner, as_json=options.json, console=console)
 
 
 def _shares(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.shares.division import read_amount
-    from orchestrator.artifacts.shares.shares import show_shares
+    from orchestrator.audit.shares.division import read_amount
+    from orchestrator.audit.shares.shares import show_shares
 
     return show_shares(
         options.places or options.runs,  # an extension may know where the records of these runs are

@@ -8,7 +8,7 @@ from typing import Any
 
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.artifacts.verification.proven_run import ProvenRun
+from orchestrator.artifacts.proofs.proven_run import ProvenRun
 from orchestrator.config.loading import MEASURED_SETTINGS
 from orchestrator.data.lessons.scores import set_figures
 from orchestrator.environment.output.files import plain

@@ -11,14 +11,14 @@ from typing import Any
 
 from rich.console import Console
 
-from orchestrator.artifacts.verification.contributions import Contribution
-from orchestrator.artifacts.verification.convictions import unproven
-from orchestrator.artifacts.verification.cuts import ProvenTraining
-from orchestrator.artifacts.verification.progress import reading_progress
-from orchestrator.artifacts.verification.proven_run import ProvenRun, follow
-from orchestrator.artifacts.verification.report_check import differences
-from orchestrator.artifacts.verification.served_tokens import Served, members_of, served_tokens
-from orchestrator.artifacts.verification.tables import MAX_SHOWN, served_table, usage_table, work_table
+from orchestrator.artifacts.proofs.convictions import unproven
+from orchestrator.artifacts.proofs.proven_run import ProvenRun, follow
+from orchestrator.audit.verification.contributions import Contribution
+from orchestrator.audit.verification.cuts import ProvenTraining
+from orchestrator.audit.verification.progress import reading_progress
+from orchestrator.audit.verification.report_check import differences
+from orchestrator.audit.verification.served_tokens import Served, members_of, served_tokens
+from orchestrator.audit.verification.tables import MAX_SHOWN, served_table, usage_table, work_table
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint

@@ -1,0 +1,1 @@
+"""The commands that read signed records. See `orchestrator/cli/__init__.py`."""
