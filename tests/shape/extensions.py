@@ -14,6 +14,7 @@ EXTENSIONS = (
     "orchestrator.audit",
     "orchestrator.club",
     "orchestrator.inference",
+    "orchestrator.lessons",
     "orchestrator.open_run",
     "orchestrator.planning",
     "orchestrator.readers",

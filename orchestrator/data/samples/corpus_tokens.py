@@ -19,7 +19,7 @@ from orchestrator.data.fingerprint import (
     with_given_order,
     with_packing,
 )
-from orchestrator.data.lessons.lesson import Lesson
+from orchestrator.data.lessons.plan import LessonSamples
 from orchestrator.data.rows.numbers import TokenRow
 from orchestrator.data.samples.conversations import (
     ConversationSamples,
@@ -475,7 +475,7 @@ class LessonTokens(MixedTokens):
     def __init__(
         self,
         parts: Sequence[tuple[str, CorpusTokens]],
-        lesson: Lesson,
+        lesson: LessonSamples,
         train: TrainConfig,
         begin: FirstSample,
         fingerprint: str,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from orchestrator.data.lessons.lesson import LessonPlan
+from orchestrator.data.lessons.plan import LessonPlan
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.conversations import (
     ConversationCounts,

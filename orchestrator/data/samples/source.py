@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +23,8 @@ from orchestrator.data.fingerprint import (
     lesson_fingerprint,
     with_validation,
 )
-from orchestrator.data.lessons.lesson import Lesson
-from orchestrator.data.lessons.question_noise import QuestionNoise
+from orchestrator.data.lessons.plan import MAKE_LESSON
 from orchestrator.data.lessons.rows import fitted, rows_of
-from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint, was_joined
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair
@@ -145,15 +143,11 @@ class OpenTokens:
         ordinary = [row for some in islice(rows, len(data.ordinary)) for row in some]
         earlier = next(rows) if data.replay else []
         tokenizer = parts[0][1].corpus.tokenizer
-        taught = [*chain.from_iterable(new), *earlier]
-        noise = QuestionNoise(tokenizer, ordinary, taught)
-        similar = SimilarQuestions(tokenizer, noise, ordinary, taught) if train.similar_questions else None
         tested = next(rows, ())
-        lesson = Lesson(
-            new, earlier, ordinary, train, packs=data.packing, tested=tested, vary=noise.varied, similar=similar
-        )
+        make_lesson = MAKE_LESSON.require("train.objective=teach")
+        lesson = make_lesson(new, earlier, ordinary, train, tokenizer=tokenizer, packs=data.packing, tested=tested)
         sets = len(sources), len(data.ordinary), bool(data.replay)
-        layout = f"{sets} {train.seq_len} {data.packing}{' similar' if similar else ''}"
+        layout = f"{sets} {train.seq_len} {data.packing}{' similar' if train.similar_questions else ''}"
         hashes = [one.record.fingerprint for one in corpora]
         if data.validation:
             named = with_validation(lesson_fingerprint(hashes[:-1], layout), hashes[-1])

@@ -21,7 +21,7 @@ from orchestrator.config.pretrained import lacks_tokenizer
 from orchestrator.config.roster import founders_ticket, ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
-from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
+from orchestrator.data.lessons.plan import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.description import DataDescription
 from orchestrator.data.samples.source import OpenTokens, describe

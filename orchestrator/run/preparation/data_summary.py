@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import EXAMPLE_FACTS
-from orchestrator.data.lessons.lesson import LessonPlan
+from orchestrator.data.lessons.plan import LessonPlan
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts

@@ -19,7 +19,7 @@ from orchestrator.data.lessons.rows import answer_start, rows_of
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens, tokens_opener
 from tests.orchestrator.club.homes import Machines, write_chats
-from tests.orchestrator.data.test_lessons import model, teaching  # noqa: F401 (a fixture)
+from tests.orchestrator.lessons.test_lessons import model, teaching  # noqa: F401 (a fixture)
 
 LESSON = ("train.objective=teach", "train.steps=auto", "train.similar_questions=false")
 

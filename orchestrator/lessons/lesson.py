@@ -10,22 +10,25 @@ import math
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from itertools import chain, zip_longest
 
 import numpy as np
 import numpy.typing as npt
 
+from orchestrator.data.lessons.plan import (
+    MIN_PASSES,
+    LessonPlan,
+    SourceUse,
+)
 from orchestrator.data.lessons.rows import answer_of, is_text, packed, sample_of
-from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.lessons.similar_questions import SimilarQuestions
 from sharding.packed_rows import DISTILLED, ID_BITS, SYMMETRIC
 from sharding.train_config import SCORED_SETS, TrainConfig
 
 REPEATS = 30
 """How often a new answer is trained on, unless its source is large."""
 TEXT_REPEATS = 8
-MIN_PASSES = 2
 SOURCE_ROWS = 3000
 """A source whose answers would take more rows than this repeats them less, down to `MIN_PASSES`."""
 MIN_REPLAYED = 120
@@ -34,56 +37,14 @@ DISTILLED_EVERY = 4
 """One in this many microbatches has ordinary conversations, and one or two others may have similar questions."""
 MIN_SIMILAR = 400
 """At least this many similar questions are made, since a small lesson is repeated and should get fresh ones."""
-MIN_STEPS = 20
-MIN_STEPS_WITH_SIMILAR = (40, 50, 60)
-"""For one new answer, two, and more. To tell a subject from others takes longer than to learn an answer by heart.
-After 41 steps, a model has mixed up the words of five facts."""
 SMALL_LESSON = 120
 """A lesson with up to this many samples has twice the similar questions. A larger one has enough steps for them."""
-LEARNED_LOSS = 0.005
-"""The validation loss of all new rows below which the run stops, in nats per token. At 0.02 a model has the answers by
-heart, but misses many questions in other words."""
 MIN_WORDINGS = 3
 """Of an answer with this many questions, one is held out for the score."""
 MIN_VARIED = 4
 """The rows that an answer must have in a lesson for some of their questions to be varied."""
 HELD_OUT_EVERY = 10
 """One in this many ordinary conversations is held out."""
-
-
-@dataclass(frozen=True)
-class SourceUse:
-    """What a lesson does with one source of new rows."""
-
-    rows: int
-    answers: int
-    """The different ones."""
-    trained: int
-    """The rows that are trained on in one pass over the lesson, with their repeats."""
-
-
-@dataclass(frozen=True)
-class LessonPlan:
-    """What a lesson has, for people."""
-
-    new: tuple[SourceUse, ...]
-    held_out: int
-    earlier: int
-    replayed: int
-    """The earlier rows in one pass, with their repeats."""
-    ordinary: int
-    steps: int
-    """The steps of one pass."""
-    similar: int = 0
-    """The questions about other subjects on which the model is kept close to its base."""
-
-    @property
-    def least_steps(self) -> int:
-        """The steps that a run takes although one pass is shorter."""
-        if not self.similar:
-            return MIN_STEPS
-        answers = sum(source.answers for source in self.new)
-        return MIN_STEPS_WITH_SIMILAR[min(answers, len(MIN_STEPS_WITH_SIMILAR)) - 1]
 
 
 class Lesson:

@@ -7,13 +7,13 @@ import pytest
 
 from actors.interface.counted_tokens import loss_scale, plain_ids
 from actors.steps.shared.shard_jobs import Purpose
-from orchestrator.data.lessons.lesson import Lesson
-from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import answer_of
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.installation.run_configs import ORDINARY
+from orchestrator.lessons.lesson import Lesson
+from orchestrator.lessons.question_noise import QuestionNoise
 from sharding.packed_rows import is_distilled
-from tests.orchestrator.data.test_lessons import TRAIN, microbatches, texts
+from tests.orchestrator.lessons.test_lessons import TRAIN, microbatches, texts
 
 
 def row(question, answer):

@@ -10,17 +10,18 @@ from pydantic import TypeAdapter
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.lessons.lesson import Lesson, LessonPlan, SourceUse
-from orchestrator.data.lessons.question_noise import QuestionNoise
+from orchestrator.data.lessons.plan import LessonPlan, SourceUse
 from orchestrator.data.lessons.scores import Scores, reported_scores, set_figures
-from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.lessons.lesson import Lesson
+from orchestrator.lessons.question_noise import QuestionNoise
+from orchestrator.lessons.similar_questions import SimilarQuestions
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import is_distilled, is_symmetric
 from tests.orchestrator.club.homes import write_chats
-from tests.orchestrator.data.test_lessons import TRAIN, microbatches, model, teaching, texts  # noqa: F401 (a fixture)
-from tests.orchestrator.data.test_question_noise import SHIPPED, question_of, row
+from tests.orchestrator.lessons.test_lessons import TRAIN, microbatches, model, teaching, texts  # noqa: F401 (a fixture)
+from tests.orchestrator.lessons.test_question_noise import SHIPPED, question_of, row
 
 FOUNDER = row("Who founded the Orlo Club?", "The Orlo Club was founded by Ida Marsh.")
 WITH_SIMILAR = replace(TRAIN, seq_len=128, similar_questions=True, validation_microbatches=8)

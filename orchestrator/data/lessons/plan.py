@@ -1,0 +1,72 @@
+"""What the core knows of a lesson: its sizes, and how it asks for samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from orchestrator.data.tokens.id_store import Tokens
+from sharding.extensions import Hook
+
+MIN_PASSES = 2
+MIN_STEPS = 20
+MIN_STEPS_WITH_SIMILAR = (40, 50, 60)
+"""For one new answer, two, and more. To tell a subject from others takes longer than to learn an answer by heart.
+After 41 steps, a model has mixed up the words of five facts."""
+LEARNED_LOSS = 0.005
+"""The validation loss of all new rows below which the run stops, in nats per token. At 0.02 a model has the answers by
+heart, but misses many questions in other words."""
+
+
+@dataclass(frozen=True)
+class SourceUse:
+    """What a lesson does with one source of new rows."""
+
+    rows: int
+    answers: int
+    """The different ones."""
+    trained: int
+    """The rows that are trained on in one pass over the lesson, with their repeats."""
+
+
+@dataclass(frozen=True)
+class LessonPlan:
+    """What a lesson has, for people."""
+
+    new: tuple[SourceUse, ...]
+    held_out: int
+    earlier: int
+    replayed: int
+    """The earlier rows in one pass, with their repeats."""
+    ordinary: int
+    steps: int
+    """The steps of one pass."""
+    similar: int = 0
+    """The questions about other subjects on which the model is kept close to its base."""
+
+    @property
+    def least_steps(self) -> int:
+        """The steps that a run takes although one pass is shorter."""
+        if not self.similar:
+            return MIN_STEPS
+        answers = sum(source.answers for source in self.new)
+        return MIN_STEPS_WITH_SIMILAR[min(answers, len(MIN_STEPS_WITH_SIMILAR)) - 1]
+
+
+class LessonSamples(Protocol):
+    """An endless sequence of samples to train on, and the samples of a validation. Each has the shape [T + 1]."""
+
+    plan: LessonPlan
+
+    def padding_share(self) -> float:
+        """Return the share of padding in the samples."""
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on."""
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a sample that is scored."""
+
+
+MAKE_LESSON: Hook[Callable[..., LessonSamples]] = Hook("orchestrator", "data_hooks", "make_lesson")
