@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from actors.steps.consensus.proof import Signatures
 from actors.steps.extension import CoreParts, Extension
 from actors.steps.large_mesh import grid
-from actors.steps.large_mesh.forwarder import Forwarder
 from actors.steps.large_mesh.lanes import LaneChoice
 from actors.steps.large_mesh.member import SparseReport, SparseStop
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
@@ -20,6 +20,9 @@ from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.policies import MeshPolicy, MeshRules
 from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.step_state import StepContext
+
+if TYPE_CHECKING:  # every run imports this file, and only a large one the forwarder
+    from actors.steps.large_mesh.forwarder import Forwarder
 
 LARGE_MESH = MeshRules(
     broadcast_gap=1.1,  # a message that takes the tree costs every member a signature
@@ -146,6 +149,8 @@ class LargeMesh(MeshPolicy, Part):
     def forwarder(self) -> Forwarder:
         """It is built for the first envelope, which may come before the decision that makes the mesh large."""
         if self._forwarder is None:
+            from actors.steps.large_mesh.forwarder import Forwarder
+
             assert self._signatures is not None
             self._forwarder = Forwarder(self._context, self._signatures, all_rules(), self.contacts, self._started_at)
         return self._forwarder
