@@ -62,11 +62,6 @@ def gpus_per_shard(local: LocalConfig, common: float) -> float:
     return common if common and local.world_size == 1 else 1.0
 
 
-def holder_shares(holder: LocalConfig, common: LocalConfig, gpus: float) -> int:
-    """Return how many times a usual shard's CPUs a holder reserves for its threads. Beside a GPU, that is one CPU."""
-    return max(1, holder.threads // (1 if gpus else common.threads))
-
-
 def counted(number: float, what: str) -> str:
     """Return `1 GPU`, `2 GPUs` or `0.5 GPUs`."""
     return f"{number:g} {what}{'' if number == 1 else 's'}"

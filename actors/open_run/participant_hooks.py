@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from actors.interface.spec import ParticipantSpec
+from actors.steps.consensus.contributors import MachineName
 from checkpoint.format.manifest import OPEN
 
 if TYPE_CHECKING:  # the registry of messages imports this file, and needs none of these
@@ -23,3 +24,8 @@ def extensions(parts: ParticipantParts) -> list[ParticipantExtension]:
 def position_notes(spec: ParticipantSpec) -> dict[str, Any]:
     """Mark a checkpoint whose loss strangers have reported, so that nobody refuses it for that loss."""
     return {OPEN: True} if spec.layout.reserved_stages else {}
+
+
+def shows_traffic(spec: ParticipantSpec) -> bool:
+    """A contributor lends a home's link, and wants to know what that has cost."""
+    return MachineName.parse(spec.name) is not None

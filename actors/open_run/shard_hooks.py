@@ -1,10 +1,12 @@
-"""What an open run changes in the memory that shards need. Every run imports this file."""
+"""What an open run changes in the roles of machines, and in the memory of shards. Every run imports this file."""
 
 from __future__ import annotations
 
-from actors.interface.spec import ParticipantSections
-from actors.steps.open_run.settings import has_flowing_rounds
+from actors.interface.role import Role
+from actors.interface.spec import ParticipantSections, ParticipantSpec
+from actors.steps.open_run.settings import has_flowing_rounds, has_holders
 from actors.steps.shared.setup import StepSections
+from sharding.config import LayoutConfig
 from sharding.sections import Sections
 
 
@@ -16,3 +18,29 @@ def replica_counts(run: Sections) -> tuple[int, int] | None:
 def spares_holders(run: ParticipantSections) -> bool:
     """A flowing round never waits for a holder to compute a large stage."""
     return has_flowing_rounds(StepSections(**StepSections.taken_from(run)))
+
+
+def spares_disks(run: Sections) -> bool:
+    """Holders save in every round. Both ways of sparing their disks need a state that lasts for a round."""
+    return has_holders(run.layout) and run.averaging.has_local_steps
+
+
+def founding_role(layout: LayoutConfig, stage: int, replica: int) -> Role | None:
+    """The numbers of a stage's holders follow those of its replicas."""
+    return _holder() if 0 <= replica - layout.replicas < layout.holders_of(stage) else None
+
+
+def role(spec: ParticipantSpec) -> Role | None:
+    """Any spare becomes a holder if it is given an open stage."""
+    return _holder() if is_holder(spec) else None
+
+
+def is_holder(spec: ParticipantSpec) -> bool:
+    """Whether a participant keeps the state of an open stage without computing it; see `layout.holders`."""
+    return spec.spare and spec.stage.assigned and spec.layout.holders_of(spec.stage.index) > 0
+
+
+def _holder() -> Role:
+    from actors.open_run.holder import HolderRole
+
+    return HolderRole()

@@ -54,7 +54,6 @@ from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
-from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import ChangeOrder, RemoveVoters
 from actors.steps.protocol import StepProtocol
@@ -101,6 +100,8 @@ _Announcements = Callable[
 ]
 _ANNOUNCEMENTS: Hook[_Announcements] = Hook("actors", "participant_hooks", "announcements")
 """Returns the tasks by which a participant is found without gossip. It gets the host and port in the local network."""
+_SHOWS_TRAFFIC: Hook[Callable[[ParticipantSpec], bool]] = Hook("actors", "participant_hooks", "shows_traffic")
+"""Whether a machine's user sees the day's traffic, which is otherwise counted only under a limit."""
 
 
 class ParticipantProcess:
@@ -339,8 +340,8 @@ class ParticipantProcess:
             self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
         if self._spec.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
-        is_contributor = MachineName.parse(spec.name) is not None
-        allowance = Allowance(spec.limits, self._folder.path.parent, always_counts=is_contributor)
+        shows_traffic = any(shows(spec) for shows in _SHOWS_TRAFFIC.all())
+        allowance = Allowance(spec.limits, self._folder.path.parent, always_counts=shows_traffic)
         self._tasks.append(asyncio.create_task(keep_limits(allowance, self._sent_bytes, self.leave)))
         if self._uploads is not None and self._own_mbps and "://" in spec.checkpoint.url:
             self._tasks.append(asyncio.create_task(share_uplink(self._uploads, _opened(self._tcp).charge_uplink)))

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from actors.interface.role import role_of
 from actors.keeping.driver_folder import register_driver_folders
 from actors.shards import direct_channel
 from actors.shards.actor_log import describe_shard
@@ -42,7 +43,6 @@ from checkpoint.storage.written_paths import UnusableFolderError
 from sharding.extensions import Hook, MissingExtensionError
 from sharding.local_config import LocalConfig
 from sharding.measurement.stopwatch import Activity, Stopwatch
-from sharding.plan.holders import is_large_stage
 from sharding.plan.partition import stage_parameters
 from sharding.sections import Sections
 from sharding.zero.heap import keep_small_heap, return_freed_memory
@@ -159,6 +159,7 @@ class ShardProcess:
         if spec.checkpoint.copies:
             register_driver_folders()
         sections = Sections.taken_from(spec, local=self._local)
+        role = role_of(spec)
         settings = EngineSpec(
             **sections,
             stage=spec.stage,
@@ -167,7 +168,7 @@ class ShardProcess:
             codec_steps=spec.codec_steps,
             first_step=spec.checkpoint.first_commit,
             first_sample=spec.checkpoint.first_sample,
-            is_holder=spec.is_holder,
+            is_holder=role.rarely_steps,
             in_flight=most_in_flight(spec),
             needed_memory=participant_memory(dataclasses.replace(spec, local=self._local))
             if spec.local.copies > 1
@@ -183,7 +184,7 @@ class ShardProcess:
         for extension in self._extensions:
             extension.attach(engine)
         keep_small_heap(stage_parameters(spec.model, spec.stage))
-        if spec.is_holder and is_large_stage(spec, spec.stage):
+        if role.returns_freed_memory(spec):
             return_freed_memory()
         why_no_endpoint = ""
         if endpoint is not None:

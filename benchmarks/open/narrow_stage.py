@@ -24,6 +24,7 @@ import torch
 
 from actors.interface.spec import ParticipantSpec
 from actors.open_run.home_fit import FEWEST_KEPT
+from actors.open_run.shard_hooks import is_holder
 from actors.shards.shard import Shard
 from actors.shards.storage.state_saver import snapshot_folder, store_round
 from actors.steps.averaging.formats import RoundedFormat
@@ -60,7 +61,7 @@ def narrow_spec(role: str, stage: int, width: int, folder: str = "") -> Particip
         settings += ["local.device=cuda", f"local.kept_microbatches={FEWEST_KEPT}"]
         settings += ["local.activation_checkpointing=true", "local.compile=false"]
     spec = participant_spec(load(SHIPPED, settings), role, stage, int(role == "holder"), folder)
-    return replace(spec, checkpoint=replace(spec.checkpoint, url=f"{folder}/store" if spec.is_holder else ""))
+    return replace(spec, checkpoint=replace(spec.checkpoint, url=f"{folder}/store" if is_holder(spec) else ""))
 
 
 class Meter:
@@ -117,7 +118,7 @@ def _write(shard: Shard, operation: effects.ShardOperation) -> None:
 
 def measure(spec: ParticipantSpec) -> dict[str, float]:
     """Return peaks and files in bytes, and the seconds of the host's work. It needs a process of its own."""
-    gpu = None if spec.is_holder else pretend()
+    gpu = None if is_holder(spec) else pretend()
     block = round(host_copies.BLOCK * (spec.model.hidden_size / REAL_WIDTH) ** 2)
     reproducible.CHUNK["cuda"] = vars(host_copies)["BLOCK"] = vars(weight_update)["BLOCK"] = block
     import_deepspeed(spec.local.device)
@@ -125,7 +126,7 @@ def measure(spec: ParticipantSpec) -> dict[str, float]:
     return_freed_memory()  # as a large holder does. What the mock card frees must not stay in the heap either
     meter = Meter(lambda: gpu.used_bytes if gpu else 0)
     with meter.timing("build"):
-        engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=spec.is_holder))
+        engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=is_holder(spec)))
     shard = Shard(spec, 0, engine)
     length = spec.averaging.interval
     first = next(step for step in range(3000, 4000) if collects_sums(spec.averaging, step)) + 1 - 2 * length
@@ -153,7 +154,7 @@ def measure(spec: ParticipantSpec) -> dict[str, float]:
                 chunk, noise[: span.stop - span.start] * (learns or span.start < layout.parameters), 0
             )
 
-        codes, terms = add_up(format_, layout.parameters, vector, others, HOMES, is_holder=spec.is_holder)
+        codes, terms = add_up(format_, layout.parameters, vector, others, HOMES, is_holder=is_holder(spec))
         with meter.timing("outer_step"):
             shard.execute(effects.ApplyUpdate(step, vector, 1.0, length, learns))
         if gpu:
@@ -164,9 +165,9 @@ def measure(spec: ParticipantSpec) -> dict[str, float]:
             del applied
         del codes, terms
         _write(shard, effects.ExportState(step + length, is_live=True))
-    files = [path.stat().st_size for path in snapshot_folder(spec).files_of(0, first + length * spec.is_holder)]
+    files = [path.stat().st_size for path in snapshot_folder(spec).files_of(0, first + length * is_holder(spec))]
     found = {"parameters": layout.parameters, "state_bytes": files[0], "round_bytes": files[-1]}
-    if spec.is_holder:
+    if is_holder(spec):
         _write(shard, effects.SavePart(0, first + 2 * length, 0, 2, moments=False))
         found["without_dispute"] = meter.peak
         _passes(engine, first + 2 * length, only_judges=True)

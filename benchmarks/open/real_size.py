@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from actors.open_run.home_fit import home_memory, open_stages_by_size
+from actors.open_run.shard_hooks import is_holder
 from actors.shards.memory_fit import holder_memory, member_memory
 from actors.steps.averaging.formats import rounded_bytes
 from benchmarks.open import host_average, rehearsal
@@ -53,7 +54,7 @@ def at_real_size(role: str, stage: int) -> Figures:
     real = {name: large[name] + reach * (large[name] - small[name]) for name in large}
     excess = 0.0
     for spec, peaks in zip(specs, (small, large, real), strict=True):
-        stated = holder_memory(spec, spec.stage) if spec.is_holder else member_memory(spec, spec.stage, on_gpu=True)
+        stated = holder_memory(spec, spec.stage) if is_holder(spec) else member_memory(spec, spec.stage, on_gpu=True)
         places = {"main": stated.machine.total, "card": stated.gpu.total - stated.gpu.imports}  # a mock has no context
         for place in filter(places.get, places):
             excess = max(excess, peaks[place] / places[place] - 1)

@@ -308,7 +308,7 @@ def _check_run_size(config: RunConfig) -> None:
             "train.microbatch_size and fewer microbatches."
         )
     if not fits(1, 0):
-        holders = ", layout.holders" if layout.has_holders else ""
+        holders = ", layout.holders" if layout.holders else ""
         raise ConfigError(
             f"{members:,} participants are more than the decisions of a run can name. "
             f"Use fewer layout.stages, layout.replicas{holders} or layout.spares."

@@ -25,6 +25,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.config.settings import config_fields
 from orchestrator.environment.output.shareable import shareable
 from sharding.extensions import Hook
+from sharding.local_config import LocalConfig
 
 
 def if_given(config: RunConfig, reason: str, *keys: str) -> Iterator[SettingNotApplied]:
@@ -56,6 +57,14 @@ class RunKind:
     """What those lines call the items of the data."""
     start_phrase = "Starting from"
     """What they say before the name of a pretrained model."""
+
+    def has_equal_founders(self, config: RunConfig) -> bool:
+        """Return whether all first participants have one role, so that `local` describes the devices of each."""
+        return True
+
+    def as_cpu_claim(self, config: RunConfig, local: LocalConfig, gpus_per_shard: float) -> LocalConfig:
+        """Return a participant's devices as they count when the cluster's CPUs are divided among the shards."""
+        return local
 
     def keeps_id_of(self, saved: Mapping[str, Any]) -> bool:
         """Return whether a run without an id takes that of the checkpoint with these settings, which it resumes."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from actors.participant.storage.state_dir import DOOR, owner_folder
 from actors.run_events.settings import SettingNotApplied
-from actors.steps.open_run.settings import has_flowing_rounds, may_flow
+from actors.steps.open_run.settings import has_flowing_rounds, has_holders, may_flow
 from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Owner
@@ -22,6 +22,7 @@ from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.telemetry.format.style import ReportStyle
+from sharding.local_config import LocalConfig
 from sharding.train_config import LostStagePolicy
 
 _OF_THE_PAGE = ("url", "title", "description", "lab", "contact", "data", "license", "reward")
@@ -35,6 +36,19 @@ class OpenRun(RunKind):
     trusts_members = False
     admits_members = True
     takes_live_sources = False
+
+    def has_equal_founders(self, config: RunConfig) -> bool:
+        """Holders have other devices than the founders that compute."""
+        return not config.layout.holders
+
+    def as_cpu_claim(self, config: RunConfig, local: LocalConfig, gpus_per_shard: float) -> LocalConfig:
+        """For its threads, a holder counts like a participant with several shards."""
+        if not config.layout.holders or local.wants_cards:
+            return local
+        from actors.open_run.holder import holder_shares
+
+        shares = holder_shares(local, config.local, gpus_per_shard)
+        return replace(local, data_parallel=shares * local.data_parallel)
 
     def keeps_id_of(self, saved: Mapping[str, Any]) -> bool:
         """The public line names the run, and has to outlive a resume."""
@@ -153,7 +167,7 @@ class OpenRunSettings(ConfigExtension):
 
 
 def _without_rounds(config: RunConfig) -> str:
-    holders = ", and holders compute the optimizer's step on their CPUs" if config.layout.has_holders else ""
+    holders = ", and holders compute the optimizer's step on their CPUs" if has_holders(config.layout) else ""
     return (
         "With averaging.interval=1, every step waits for the slowest member"
         f"{holders}. Flowing rounds need averaging.interval=2 or more."

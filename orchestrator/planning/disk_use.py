@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 
 from actors.interface.spec import MIN_TIMEOUT_S
+from actors.steps.open_run.settings import has_holders
 from checkpoint.states.snapshot_folder import MAX_ROUND_STATES, MAX_ROUNDS, MAX_SNAPSHOTS
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.layouts.state_times import stage_state_bytes
@@ -66,4 +67,4 @@ def _homes(plan: RunPlan, stage: StageSpec) -> list[PlannedParticipant]:
 
 
 def _spares_disks(plan: RunPlan) -> bool:
-    return plan.chosen.layout.has_holders and plan.chosen.averaging.has_local_steps
+    return has_holders(plan.chosen.layout) and plan.chosen.averaging.has_local_steps

@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from actors.interface.overrides import holder_settings
 from actors.interface.spec import ParticipantSections
+from actors.open_run.holder import holder_settings
 from actors.shards.memory_fit import holder_memory
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from actors.interface.overrides import holder_settings
+from actors.open_run.holder import holder_settings
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.disk_use import founder_disk, home_disk, state_bytes
 from orchestrator.planning.figures import participant_figures

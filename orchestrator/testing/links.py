@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from actors.interface.overrides import HOLDERS
+from actors.interface.role import role_of
 from actors.interface.spec import ParticipantSpec, stage_bytes
 from orchestrator.config.run_config import ConfigError
 from orchestrator.testing.network import Quality
@@ -58,7 +58,7 @@ def _meant(who: object, founders: Sequence[ParticipantSpec], key: str) -> tuple[
     meanings: dict[str, list[str]] = {}
     for spec in founders:
         stage = f"stage-{spec.stage.index}"
-        for word in (spec.name, stage, f"{stage}/{spec.replica}", *([HOLDERS] if spec.is_holder else [])):
+        for word in (spec.name, stage, f"{stage}/{spec.replica}", *role_of(spec).names):
             meanings.setdefault(word, []).append(spec.name)
     words = who if isinstance(who, list | tuple) and who else [who]
     if unknown := [word for word in words if not isinstance(word, str) or word not in meanings]:

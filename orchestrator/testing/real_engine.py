@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from actors.interface.role import role_of
 from actors.interface.spec import ParticipantSpec
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
@@ -26,6 +27,6 @@ def real_engine(spec: ParticipantSpec, seed: int) -> StageEngine:
         codec_steps=spec.codec_steps,
         first_step=spec.checkpoint.first_commit,
         first_sample=spec.checkpoint.first_sample,
-        is_holder=spec.is_holder,
+        is_holder=role_of(spec).rarely_steps,
     )
     return StageEngine(settings)

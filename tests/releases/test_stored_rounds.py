@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from actors.open_run.shard_hooks import is_holder
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.stable_storage import AWAY
 from actors.run_events.driver import SettingChanged
@@ -69,7 +70,7 @@ def test_each_founder_has_its_vote_and_its_rounds_up_to_the_last_commit():
 @pytest.mark.parametrize("name", ["solar-stoat", "sunny-ocelot", "lilac-eagle"])
 def test_the_stored_rounds_give_the_parameters_that_the_run_had(one_rank, name):
     (spec,) = (spec for spec in founders() if spec.name == name)
-    engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=spec.is_holder))
+    engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=is_holder(spec)))
     shard = Shard(spec, 0, engine)
 
     def restored(commit):

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from actors.interface.role import role_of, spares_disks
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.storage.live_tensors import LiveTensors, SharedReads
 from actors.shards.storage.rank_exchange import open_exchange
@@ -37,8 +38,6 @@ from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 if TYPE_CHECKING:
     from sharding.engine.own_state import OwnState, SavedState
 
-HOLDER_PATIENCE_S = 60.0
-"""A holder's update waits this long for its disk. Nobody needs it until the round's end."""
 OPEN_S = 60.0
 """The control process has this long to open a state that was exported to memory."""
 
@@ -62,7 +61,7 @@ def states_folder(spec: ParticipantSpec) -> Path:
 
 def spill_folder(spec: ParticipantSpec) -> Path | None:
     """Return where the rest of a slow write waits, in a run whose estimates leave no memory for it."""
-    return states_folder(spec) if spec.layout.has_holders and spec.averaging.has_local_steps else None
+    return states_folder(spec) if spares_disks(spec) else None
 
 
 def snapshot_folder(spec: ParticipantSpec) -> SnapshotFolder:
@@ -163,7 +162,7 @@ class StateSaver:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
         for operation, tensors in list(self._tensors.items()):
             patience_s = SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0  # a join stops no one
-            tensors.detach(HOLDER_PATIENCE_S if self._spec.is_holder else patience_s, spill_folder(self._spec))
+            tensors.detach(role_of(self._spec).write_patience_s(patience_s), spill_folder(self._spec))
 
     def save(self, operation: SaveSnapshot) -> None:
         """Write a snapshot. Raises OSError, and DivergedError when a value is not finite."""

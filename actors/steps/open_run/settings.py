@@ -1,8 +1,14 @@
-"""Whether the rounds of an open run flow, which is asynchronous local SGD; see `flowing/`."""
+"""Whether an open run has holders, and whether its rounds flow, which is asynchronous local SGD; see `flowing/`."""
 
 from __future__ import annotations
 
 from actors.steps.shared.setup import StepSections
+from sharding.config import LayoutConfig
+
+
+def has_holders(layout: LayoutConfig) -> bool:
+    """Whether the run is open, and its open stages have holders."""
+    return bool(layout.holders and layout.reserved_stages)
 
 
 def has_flowing_rounds(run: StepSections) -> bool:

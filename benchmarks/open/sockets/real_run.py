@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
+from actors.open_run.shard_hooks import is_holder
 from actors.transport.emulation.shaping import OVERHEAD
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
@@ -95,7 +96,7 @@ def write_starts(run: OpenRun, sites: dict[str, SiteConfig], folder: Path) -> li
     owner = Owner.create(folder / "owner")
     founders = initial_specs(config)
     cards = iter(run.cards)
-    machines = [(spec, run.holder if spec.is_holder else next(cards)) for spec in founders]
+    machines = [(spec, run.holder if is_holder(spec) else next(cards)) for spec in founders]
     machines += [(_contributor_spec(run, home, number), home) for number, home in enumerate(run.homes)]
     contacts = tuple(f"{sites[LAB].address}:{PORT + number}" for number in range(len(founders)))
     tokens = Zeros(config.data.fingerprint, (config.train.microbatch_size, config.train.seq_len + 1))

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.steps.open_run.holders.founder_moves import LACKING
+from actors.steps.open_run.settings import has_holders
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import RunConfig
@@ -296,7 +297,7 @@ class LabPlacements:
         card_s = (1 / cut.rates[:, self._lab[0]]).tolist()
         reserved_s = sum(card_s[stage] for stage in cut.reserved)
         open_s = sum(card_s[stage] for stage in cut.open)
-        staying = 0 if self._config.layout.has_holders else len(cut.open)
+        staying = 0 if has_holders(self._config.layout) else len(cut.open)
         lab_rate = (cards - staying) / reserved_s
         rate = np.minimum(cut.open_rate + staying / open_s, lab_rate)
         lending_s = math.inf
@@ -314,7 +315,7 @@ class LabPlacements:
         groups = [list(group) for group in cut.dealt[replicas]]
         machines = self._lab[: founders * len(cut.layers)]
         for stage in cut.open:
-            if not (groups[stage] and self._config.layout.has_holders):
+            if not (groups[stage] and has_holders(self._config.layout)):
                 groups[stage].append(machines.pop())
         for stage, own in enumerate(_dealt(machines, cut.reserved, cut.rates, math.inf)):
             groups[stage] += own

@@ -235,7 +235,7 @@ def reserved_nodes(
     show_phase: Callable[[str], None],
     *,
     here: bool = False,
-    holders: Mapping[int, int] | None = None,
+    apart: Mapping[int, int] | None = None,
     stages: Sequence[int] = (),
     avoid: Collection[str] = (),
     hosts: Sequence[str] = (),
@@ -251,7 +251,7 @@ def reserved_nodes(
         timeout_s: how long to wait for room.
         show_phase: displays what is being waited for.
         here: take the node of this process, which has the participants' files and their port.
-        holders: the place of each holder in `needs` -> its stage. They are placed last, by `spread`.
+        apart: a place in `needs` -> its stage, for those that are placed last, by `spread`.
         stages: the stage of each participant, if all are to be placed by `spread`.
         avoid: the ids of nodes that get none.
         hosts: the host name of each participant's node, if the caller has chosen them.
@@ -278,14 +278,14 @@ def reserved_nodes(
                 return
     node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(available) > 1 else {}
     elsewhere = {NODE_ID: f"!in({','.join(avoid)})"} if avoid else {}
-    holders = holders or {}
-    groups = {place: reserve(one, elsewhere, node) for place, one in enumerate(needs) if place not in holders}
+    apart = apart or {}
+    groups = {place: reserve(one, elsewhere, node) for place, one in enumerate(needs) if place not in apart}
     try:
         _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
-        if holders:
+        if apart:
             placed = [(_node(group), needs[place]) for place, group in groups.items()]
-            chosen = spread([(stage, needs[place]) for place, stage in holders.items()], machines(), placed)
-            for place, node_id in zip(holders, chosen, strict=True):
+            chosen = spread([(stage, needs[place]) for place, stage in apart.items()], machines(), placed)
+            for place, node_id in zip(apart, chosen, strict=True):
                 groups[place] = reserve(needs[place], {NODE_ID: node_id} if node_id else {})
             _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
         yield [_node(groups[place]) for place in range(len(needs))]

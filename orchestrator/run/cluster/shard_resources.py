@@ -7,9 +7,10 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard, holder_shares
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CoresShared, GpusShared
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RayConfig, RunConfig
 from orchestrator.run.cluster.machines import Machine, machines
 from sharding.local_config import LocalConfig
@@ -76,18 +77,13 @@ def choose_resources(
     kind = config.ray.with_choice_of_nodes(ShardNeeds())
     is_one_machine = len(available) == 1 and available[0].cpus > 0
     available = [machine for machine in available if machine.has_kind_of(kind)]
-    if config.grows and config.site.starts_all and not config.layout.has_holders:
+    run_kind = kind_of_run(config)
+    if config.grows and config.site.starts_all and run_kind.has_equal_founders(config):
         return _for_growth(config, everybody, available, is_one_machine=is_one_machine and bool(available))
     gpus = config.ray.gpus_per_shard or (1.0 if config.ray.accelerator_type and not available else 0.0)
     gpus = gpus or _gpus(everybody, available)
     wanted = 1.0 if gpus else float(config.local.threads)
-    if config.layout.has_holders:  # for the CPUs, a holder counts like a participant with several shards
-
-        def widened(local: LocalConfig) -> LocalConfig:
-            shares = 1 if local.wants_cards else holder_shares(local, config.local, gpus)
-            return dataclasses.replace(local, data_parallel=shares * local.data_parallel)
-
-        everybody = list(map(widened, everybody))
+    everybody = [run_kind.as_cpu_claim(config, local, gpus) for local in everybody]
     cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, everybody, available)
     return dataclasses.replace(config, ray=dataclasses.replace(config.ray, cpus_per_shard=cpus, gpus_per_shard=gpus))
 

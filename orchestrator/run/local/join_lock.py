@@ -111,8 +111,8 @@ def _starting_again(folder: Path) -> RunningJoin | None:
         number = (folder / LOCK).read_text().partition(" ")[0]
         process = psutil.Process(int(number))
         place = Place.read(folder / PLACE)  # a command that ends deletes this note
-        is_holder = place is not None and place.host == Place.here().host and process.pid != os.getpid()
-        if is_holder and {"join", "host"} & set(process.cmdline()):
+        is_other_process_here = place is not None and place.host == Place.here().host and process.pid != os.getpid()
+        if is_other_process_here and {"join", "host"} & set(process.cmdline()):
             return RunningJoin(folder, number, "", _other_place(folder))
     return None
 

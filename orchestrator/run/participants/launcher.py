@@ -21,6 +21,7 @@ from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
 from actors.interface.packed import Packed
 from actors.interface.report_sink import PackedOpener
+from actors.interface.role import role_of
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
@@ -166,14 +167,14 @@ def launch(
     before = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
     needs = [spec.needs for spec in specs]
-    holders = {place: spec.stage.index for place, spec in enumerate(specs) if spec.is_holder}
+    apart = {place: spec.stage.index for place, spec in enumerate(specs) if role_of(spec).is_spread_over_nodes}
     timeout_s = config.ray.placement_timeout_s
     stages = [spec.stage.index for spec in specs] if is_supervised else ()
     here_only = kind_of_run(config).stays_on_this_node
     host_of = dict(zip(config.mesh.participants, config.mesh.nodes, strict=False))
     hosts = [host_of[spec.name] for spec in specs] if host_of else ()
     with reserved_nodes(
-        needs, timeout_s, show_phase, here=here_only, holders=holders, stages=stages, avoid=avoid, hosts=hosts
+        needs, timeout_s, show_phase, here=here_only, apart=apart, stages=stages, avoid=avoid, hosts=hosts
     ) as nodes:
         specs = [
             dataclasses.replace(spec, node=node, is_supervised=is_supervised)
@@ -352,7 +353,7 @@ def _check_alive(participant: str, call: Any, doing: str) -> None:
 
 def own_devices(config: RunConfig) -> list[LocalConfig]:
     """Return `local` of each participant that this driver starts at once; none if all have the common one."""
-    if not (config.local.overrides or config.layout.has_holders):
+    if not config.local.overrides and kind_of_run(config).has_equal_founders(config):
         return []
     specs = initial_specs(config) if config.site.starts_all else site_specs(config)
     return [spec.local for spec in specs]

@@ -8,10 +8,10 @@ from dataclasses import replace
 from actors.interface.direct_links import has_direct_links
 from actors.interface.fault_schedule import Fault, parse_all
 from actors.interface.listen_address import NOWHERE, ListenAddress
-from actors.interface.overrides import HOLDERS, holder_settings, settings_of
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard, holder_shares
+from actors.interface.overrides import HOLDERS
+from actors.interface.role import Role, founding_role
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.interface.spec import ParticipantSections, ParticipantSpec
-from actors.shards.memory_fit import holder_memory
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction, ChurnEvent, parse_schedule
@@ -122,11 +122,10 @@ def participant_spec(
     layers = config.layout.layers_per_stage
     part = unassigned_stage(stages) if stage is None else partition(config.model, stages, layers)[stage]
     is_founder = stage is not None and (config.site.starts_all or config.site.is_invited)
-    is_holder = is_founder and 0 <= replica - config.layout.replicas < config.layout.holders_of(part.index)
-    settings = holder_settings if is_holder else settings_of
-    local = settings(config.local, name, part.index, replica)
+    role = founding_role(config.layout, part.index, replica) if is_founder else Role()
+    local = role.settings(config.local, name, part.index, replica)
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard)
-    emulate = settings(config.emulate, name, part.index, replica)
+    emulate = role.settings(config.emulate, name, part.index, replica)
     mesh = replace(config.mesh, direct_links=has_direct_links(config))  # a participant sees only its own overrides
     if config.site.contacts and address is not None and name in config.site.names[1:]:
         # Such a site has one port, and only its first participant speaks for it.
@@ -134,19 +133,14 @@ def participant_spec(
         mesh = replace(mesh, has_ticket=True)
     sections = ParticipantSections.taken_from(config, local=local, emulate=emulate, mesh=mesh)
     needs = config.ray.with_choice_of_nodes(ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus))
-    if is_holder and not gpus:
-        memory = (
-            0 if local.ignore_memory_estimate else holder_memory(ParticipantSections(**sections), part).machine.total
-        )
-        shares = holder_shares(local, config.local, config.ray.gpus_per_shard)
-        needs = ShardNeeds(local.world_size, shares * needs.cpus, memory=memory)
+    needs = role.needs(needs, ParticipantSections(**sections), part, config.local, config.ray.gpus_per_shard)
     return ParticipantSpec(
         **sections,
         run_id=config.run_id,
         name=name,
         replica=replica,
         stage=part,
-        spare=is_holder,
+        spare=role.begins_as_spare,
         address=address or cluster_address(config.mesh),
         folder=folder,
         config_hash=config_hash(config),

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from actors.open_run.home_fit import home_memory
+from actors.open_run.shard_hooks import is_holder
 from benchmarks.open.predicted import SHIPPED, mixed_crowd
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
@@ -124,7 +125,7 @@ def test_a_home_is_told_the_memory_that_it_will_check():
     settings = [*best_settings(found).split(), "layout.replicas=2"]
     config = load(None, [*OPEN, "consensus.check_share=0.02", *settings])
     on_cards = [
-        home_memory(spec, spec.stage) for spec in initial_specs(config) if not (spec.is_holder or spec.stage.head)
+        home_memory(spec, spec.stage) for spec in initial_specs(config) if not (is_holder(spec) or spec.stage.head)
     ]
     needs = contributor_needs(found)
     assert needs.card_memory_gib * 2**30 == max(estimate.gpu.total for estimate in on_cards)

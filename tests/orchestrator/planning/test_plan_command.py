@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from actors.open_run.shard_hooks import is_holder
 from actors.shards.memory_fit import participant_memory
 from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
@@ -166,5 +167,5 @@ def test_the_plan_counts_holders_with_the_memory_that_train_checks(
     founders = found["founders"]
     assert founders["machines"] == founders["reserved"][0]["machines"]
     specs = initial_specs(load(None, [*SMALL, *given, *found["settings"].split()]))
-    needed = [participant_memory(spec).machine.total / 2**30 for spec in specs if spec.is_holder]
+    needed = [participant_memory(spec).machine.total / 2**30 for spec in specs if is_holder(spec)]
     assert (founders["holders"], founders["holder_memory_gib"]) == (len(needed), max(needed))

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from actors.interface.shard_needs import ShardNeeds
+from actors.open_run.shard_hooks import is_holder
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.cluster.machines import Machine, spread
@@ -21,7 +22,7 @@ OPEN = [*CLOSED, "layout.reserved_stages=[0,-1]"]
 def test_holders_get_one_shard_on_the_cpu_and_a_closed_run_has_none() -> None:
     overrides = "local.overrides=[{who: holders, threads: 4}, {who: stage-1, device: cuda}]"
     specs = initial_specs(load(None, [*OPEN, "local.data_parallel=2", "ray.gpus_per_shard=1", overrides]))
-    found = [(spec.is_holder, spec.needs.shards, spec.needs.gpus, spec.local.threads) for spec in specs]
+    found = [(is_holder(spec), spec.needs.shards, spec.needs.gpus, spec.local.threads) for spec in specs]
     assert found == [(False, 2, 1, 1)] * 3 + [(True, 1, 0, 4)] * 2
     assert [spec.spare for spec in initial_specs(load(None, CLOSED))] == [False] * 3
 
@@ -34,7 +35,7 @@ def test_each_founding_site_knows_its_holder_from_the_invitation(tmp_path: Path)
     site = [*OPEN, f"mesh.invitation_dir={tmp_path}", f"mesh.participants=[{members[2].name},{members[4].name}]"]
     config = load(None, site)
     specs = site_specs(config)
-    assert [(spec.stage.index, spec.is_holder) for spec in specs] == [(2, False), (1, True)]
+    assert [(spec.stage.index, is_holder(spec)) for spec in specs] == [(2, False), (1, True)]
     with pytest.raises(ConfigError, match=r"layout\.holders=1"):
         checked_roster(load(None, [*site, "layout.holders=1"]))
 

@@ -24,7 +24,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.details import summary
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
-from actors.steps.open_run.settings import has_flowing_rounds
+from actors.steps.open_run.settings import has_flowing_rounds, has_holders
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared.setup import StepSetup
 from orchestrator.testing.home import DOWN, Condition
@@ -233,7 +233,7 @@ class Invariants:
             for peer, node in self._nodes.items()
             if len(decision.assignments.get(peer, ())) > 1 and peer not in members and node.condition is Condition.UP
         ]
-        if node.core.context.setup.layout.has_holders and decision.contributors.isdisjoint(moved):
+        if has_holders(node.core.context.setup.layout) and decision.contributors.isdisjoint(moved):
             under_way = []  # founders do not wait for each other there: see `founder_move`
         self.moves += len(moved)
         if len(moved) > 1 or (moved and set(under_way) - set(moved)):

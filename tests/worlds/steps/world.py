@@ -20,6 +20,7 @@ from actors.steps.consensus.decision import FEW
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.schema import Channel, Message
 from actors.steps.direct.messages import Loan
+from actors.steps.open_run.settings import has_holders
 from actors.steps.protocol import StepProtocol
 from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
 from actors.steps.shared import effects, events
@@ -264,7 +265,7 @@ class StepWorld(World[StepProtocol]):
             me = Voter(node.peer, saved.generation, node.name, saved.decision.assignments[node.peer][-1])
         members = () if self.decided or self._started else self.members
         signatures = self._signatures(node.peer)
-        spare = before.process.spare and self.setup.layout.has_holders
+        spare = before.process.spare and has_holders(self.setup.layout)
         return self._make(
             self._setup_of(node.name), me, members, Traffic, signatures, self.now, _owner_signed, 0, saved, spare
         )

@@ -6,6 +6,7 @@ from collections import Counter
 
 import numpy as np
 
+from actors.open_run.shard_hooks import is_holder
 from actors.run_events.leadership import StepPaused
 from actors.run_events.planning import WorkLeftOut
 from actors.steps.averaging.messages import GradientSlice
@@ -124,7 +125,7 @@ class OpenAudit:
     def _lacks_founders(self) -> bool:
         """Whether more founders are absent than one holder."""
         absent = self._absent_founders()
-        return len(absent) > 1 or not all(home.spec.is_holder for home in absent)
+        return len(absent) > 1 or not all(is_holder(home.spec) for home in absent)
 
     def _may_pause(self) -> bool:
         return not self._world.spec.averaging.flowing or self._is_excused or self._lacks_founders()

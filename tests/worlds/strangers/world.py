@@ -12,6 +12,7 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
+from actors.open_run.shard_hooks import is_holder
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import ChangeOrder, RemoveVoters, removal_text
@@ -90,7 +91,7 @@ class OpenWorld(RuntimeWorld):
         self.invariants.steered = self._steered
         self.founders = list(self.homes.values())
         self.contributors: list[Home] = []
-        self.holders = [home for home in self.founders if home.spec.is_holder]
+        self.holders = [home for home in self.founders if is_holder(home.spec)]
         self.cheats: set[str] = set()
         """The peers that have sent wrong work, and so may be convicted."""
         self.miscounters: set[str] = set()
@@ -128,7 +129,7 @@ class OpenWorld(RuntimeWorld):
             home.participant.context.setup = with_sums(home.participant.context.setup)
         if isinstance(effect, effects.Send) and isinstance(effect.message, CodecSums | SumsRefused):
             self.reached[f"the message {type(effect.message).__name__}"] += 1
-        if home.spec.is_holder and _is_passed_on(effect):
+        if is_holder(home.spec) and _is_passed_on(effect):
             self.reached["a holder has passed sums on"] += 1
             if (at_passing := self.at_passing) is not None:
                 self.at_passing = None

@@ -62,7 +62,7 @@ def _work_s(setup: StepSetup, cards: Sequence[float], homes: Sequence[Offer]) ->
     for home in homes:
         speed, count = opened[0]
         heapq.heapreplace(opened, (speed + home.tokens_per_s, count + 1))
-    fewest = 2 if setup.layout.has_holders else math.inf
+    fewest = 2 if setup.layout.holders else math.inf
     stages = sorted([(count >= fewest, speed) for speed, count in opened] + [(False, 0.0)] * reserved)
     for card in sorted(cards, reverse=True):
         heapq.heapreplace(stages, (True, stages[0][1] + card))

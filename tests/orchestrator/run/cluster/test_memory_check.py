@@ -12,6 +12,7 @@ import pynvml
 import pytest
 
 from actors.interface.spec import ParticipantSpec, step_setup
+from actors.open_run.shard_hooks import is_holder
 from actors.run_events.driver import LaunchedRecomputing
 from actors.shards.memory_fit import FreeMemory, free_memory, participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
@@ -149,8 +150,8 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         config, config.layout.stages * config.layout.replicas, [machine for machine, _ in machines.values()]
     )
     group = sorted(initial_specs(config), key=lambda one: (-one.needs.gpus * one.needs.shards, one.needs.gpus))
-    holders = [spec for spec in group if spec.is_holder]
-    group = [spec for spec in group if not spec.is_holder]
+    holders = [spec for spec in group if is_holder(spec)]
+    group = [spec for spec in group if not is_holder(spec)]
     free, places = {name: machine for name, (machine, _) in machines.items()}, []
     for spec in group:
         name = next(name for name, machine in free.items() if room_for([machine], spec.needs))
