@@ -537,14 +537,9 @@ class LayoutSettings:
     """On a Ray cluster, the run grows to `stages` times this many participants, and asks the autoscaler for nodes. 0:
     it only replaces those that it loses."""
 
-    @property
-    def has_holders(self) -> bool:
-        """Whether the run is open, and its open stages have holders."""
-        return bool(self.holders and self.reserved_stages)
-
     def holders_of(self, stage: int) -> int:
         """Return the number of holders with which a stage begins."""
-        return self.holders if self.has_holders and stage not in self.reserved else 0
+        return self.holders if self.reserved and stage not in self.reserved else 0
 
     @property
     def founders(self) -> int:

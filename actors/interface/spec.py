@@ -168,11 +168,6 @@ class ParticipantSpec(ParticipantSections):
         return sorted((peer_id, name, stage) for (peer_id, stage), (name, _, _) in pairs)
 
     @property
-    def is_holder(self) -> bool:
-        """Whether it keeps the state of an open stage without computing it; see `layout.holders`."""
-        return self.spare and self.stage.assigned and self.layout.holders_of(self.stage.index) > 0
-
-    @property
     def shard_local(self) -> LocalConfig:
         """The section `local` for the shards, with `auto` resolved for the device and activation checkpointing."""
         local = self.local

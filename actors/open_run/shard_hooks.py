@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from actors.interface.role import Role
-from actors.interface.spec import ParticipantSections, ParticipantSpec
-from actors.steps.open_run.settings import has_flowing_rounds, has_holders
-from actors.steps.shared.setup import StepSections
+from actors.interface.spec import ParticipantSpec
+from actors.steps.open_run.settings import has_holders
 from sharding.config import LayoutConfig
 from sharding.sections import Sections
 
@@ -13,11 +12,6 @@ from sharding.sections import Sections
 def replica_counts(run: Sections) -> tuple[int, int] | None:
     """Contributors come and go, so a replica may be alone or share its stage, however many founders there are."""
     return (1, 2) if run.layout.reserved_stages else None
-
-
-def spares_holders(run: ParticipantSections) -> bool:
-    """A flowing round never waits for a holder to compute a large stage."""
-    return has_flowing_rounds(StepSections(**StepSections.taken_from(run)))
 
 
 def spares_disks(run: Sections) -> bool:

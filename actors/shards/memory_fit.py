@@ -9,11 +9,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from actors.interface.direct_links import has_direct_links, kept_for_checks
+from actors.interface.role import role_of, spares_disks
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
-from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
-from actors.steps.recovery.provider import kept_averages
+from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared.endpoints import MAX_PEERS
-from actors.steps.shared.setup import StepSections
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.gradient_layout import codec_sums
 from sharding.devices import BF16_CAPABILITY
@@ -22,7 +21,6 @@ from sharding.limits import available_memory
 from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import Card, find_driver
-from sharding.plan.holders import holds_lean, is_large_stage
 from sharding.plan.memory import (
     COMPILED_FROM,
     COMPILER,
@@ -72,8 +70,6 @@ def free_memory() -> FreeMemory:
 
 _REPLICA_COUNTS: Hook[Callable[[Sections], tuple[int, int] | None]] = Hook("actors", "shard_hooks", "replica_counts")
 """See `_replica_counts`; None if `layout.replicas` says it."""
-_SPARES_HOLDERS: Hook[Callable[[ParticipantSections], bool]] = Hook("actors", "shard_hooks", "spares_holders")
-"""Whether the holder of a large stage never has to compute it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -89,30 +85,10 @@ class Shortage:
 
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
-    gpus = spec.needs.gpus
-    if spec.is_holder:
-        return holder_memory(spec, spec.stage, on_gpu=gpus > 0)
-    return member_memory(spec, spec.stage, on_gpu=gpus > 0, shares_gpu=gpus < 1)
-
-
-def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = False) -> MemoryEstimate:
-    """Return the memory of a holder's shard, which may have to compute a small stage, and keeps the newest averages."""
-    layout = dataclasses.replace(run.layout, replicas=max(2, run.layout.holders))
-    in_flight = min(HOLDER_IN_FLIGHT, schedule_of(run.train).in_flight(layout.stages))
-    train = dataclasses.replace(run.train, local_snapshot_interval=1, max_in_flight=in_flight)
-    run = dataclasses.replace(run, layout=layout, train=train)
-    steps = StepSections(**StepSections.taken_from(run))
-    is_lean = not on_gpu and holds_lean(run, run.local.compute_type(run.model.dtype, has_bf16=False))
-    is_spared = any(spares(run) for spares in _SPARES_HOLDERS.all())
-    if is_lean and is_spared and is_large_stage(run, stage) and not run.shares_shards:
-        return stage_memory(run, stage, on_gpu=False, only_holds=True)
-    estimate = member_memory(run, stage, on_gpu=on_gpu)
-    if steps.spares_disks:  # its averages are on the disk
+    if (estimate := role_of(spec).shard_memory(spec)) is not None:
         return estimate
-    average = math.ceil(trained_parameters(run.model, stage) * run.averaging.bits / 8)
-    kept = kept_averages(average) * average // run.local.world_size
-    machine = dataclasses.replace(estimate.machine, averaging=estimate.machine.averaging + kept)
-    return MemoryEstimate(machine, estimate.gpu)
+    gpus = spec.needs.gpus
+    return member_memory(spec, spec.stage, on_gpu=gpus > 0, shares_gpu=gpus < 1)
 
 
 def member_memory(
@@ -193,7 +169,7 @@ def stage_memory(
     )
     sums = codec_sums(run.model, stage, run.codec)
     snapshots = train.local_snapshot_interval > 0
-    spares_disk = layout.has_holders and run.averaging.has_local_steps
+    spares_disk = spares_disks(run)
     may_grow = layout.max_replicas > 1 or layout.spares > 0
     duties = Duties(
         True, replicas, run.averaging, snapshots, checkpoints, checks, sums, spares_disk, only_holds, may_grow

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from actors.interface.role import role_of
+from actors.interface.role import role_of, spares_disks
 from actors.keeping.driver_folder import register_driver_folders
 from actors.shards import direct_channel
 from actors.shards.actor_log import describe_shard
@@ -168,7 +168,8 @@ class ShardProcess:
             codec_steps=spec.codec_steps,
             first_step=spec.checkpoint.first_commit,
             first_sample=spec.checkpoint.first_sample,
-            is_holder=role.rarely_steps,
+            rarely_steps=role.rarely_steps,
+            shares_state=spares_disks(spec),
             in_flight=most_in_flight(spec),
             needed_memory=participant_memory(dataclasses.replace(spec, local=self._local))
             if spec.local.copies > 1
@@ -204,9 +205,10 @@ class ShardProcess:
         hash_ = self._shard.hash_of_new_state() if spec.trains else engine.parameter_hash()
         peak = engine.peak_flops()
         built = BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
-        slower_way = getattr(engine, "slower_way", "")
         built = dataclasses.replace(built, stack_files=offer_stacks(spec.folder, self._rank))
-        return dataclasses.replace(built, slower_way=slower_way, endpoint=endpoint, why_no_endpoint=why_no_endpoint)
+        return dataclasses.replace(
+            built, slower_way=engine.slower_way, endpoint=endpoint, why_no_endpoint=why_no_endpoint
+        )
 
     def _extensions_engine(self, settings: EngineSpec) -> Any:
         for extension in self._extensions:
@@ -261,7 +263,7 @@ class ShardProcess:
         seconds = time.perf_counter() - began
         shard = self._shard
         logit = shard.take_attention_logit()
-        compilation = getattr(self._engine, "compilation", None)
+        compilation = self._engine.compilation
         notice = "" if compilation is None else compilation.take_notice()
         return JobResult(
             out,

@@ -22,6 +22,7 @@ import numpy as np
 import ray
 
 from actors.interface.errors import innermost_cause, reason
+from actors.interface.role import role_of
 from actors.interface.spec import ParticipantSpec
 from actors.shards.actor_log import describe_shard
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
@@ -95,9 +96,9 @@ def _may_keep_processes(spec: ParticipantSpec) -> bool:
     """Whether a participant's shards may build a stage in the processes that have had another one.
 
     Freed memory still has the old weights, so not if the run limits the layers that a machine sees. Several ranks could
-    drop their work in the middle of a collective call. A holder has changed how its process allocates.
+    drop their work in the middle of a collective call.
     """
-    return spec.may_see_all_stages and spec.trains and spec.local.world_size == 1 and not spec.is_holder
+    return spec.may_see_all_stages and spec.trains and spec.local.world_size == 1 and role_of(spec).reuses_processes
 
 
 def _kill(actors: list[Any]) -> None:

@@ -29,7 +29,7 @@ from actors.shards.part_errors import PartErrorWatch
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
-from actors.shards.storage.state_saver import StateSaver, fetched_state, own_state_of, snapshot_folder, spill_folder
+from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
 from actors.steps.averaging import rounding
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.averaging.rounding import Bytes
@@ -42,8 +42,9 @@ from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Pur
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import gradient_layout
-from sharding.finite import FiniteGuard, InputNotFiniteError, Origin, are_finite
-from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
+from sharding.engine.interface import Engine
+from sharding.finite import InputNotFiniteError, Origin, are_finite
+from sharding.plan.named_sums import LoadSigns, NamedSums
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
@@ -142,7 +143,7 @@ class EngineLoss(Protocol):
         """The gradient of the stage's input; None if that input is token ids."""
 
 
-class ShardEngine(Protocol):
+class ShardEngine(Engine, Protocol):
     """What a shard needs of `StageEngine`; the simulation's engine has it, too."""
 
     steering: Steering
@@ -269,8 +270,8 @@ def _saves_from_one_card(spec: ParticipantSpec, engine: ShardEngine) -> bool:
     With local steps, a snapshot's are in the machine's memory. An EMA or an optimizer with modes gives checkpoints
     other weights.
     """
-    is_on_one_card = spec.local.world_size == 1 and getattr(engine, "device", "cpu") != "cpu"
-    return is_on_one_card and not spec.averaging.has_local_steps and getattr(engine, "evaluation", None) is None
+    is_on_one_card = spec.local.world_size == 1 and engine.device != "cpu"
+    return is_on_one_card and not spec.averaging.has_local_steps and engine.evaluation is None
 
 
 class Shard:
@@ -303,17 +304,16 @@ class Shard:
         self._saver = PartSaver(engine, self._lock, self._seal, meter, self._reads)
         self._saver.spill_folder = spill_folder(spec)
         self._states = StateSaver(spec, engine, self._lock, rank, self._reads)
-        self._own = own_state_of(engine)
+        self._own = engine.own_state
         self._kept = KeptGradients(engine)
         # In a cluster, only the protocol knows whether a checksum suffices.
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE and spec.direct is None
         self._hasher = ThreadPoolExecutor(1, "hash")
         self._hashes: dict[int, Future[str]] = {}
         """The newest hash of the parameters, which may still be running, by the number of its request."""
-        # A `StageEngine` has parts for checks and calibration. The simpler engines of simulations do both themselves.
-        self._twin = cast("TwinEngine", getattr(engine, "checks", engine))
-        self._calibration = cast("CalibratingEngine", getattr(engine, "calibration", engine))
-        self._pairs = cast("PairEngine", getattr(engine, "pairs", engine))
+        self._twin: TwinEngine = engine.checks
+        self._calibration: CalibratingEngine = engine.calibration
+        self._pairs: PairEngine = engine.pairs
         self.tally = NO_TALLY
         """The margins of the last job; see `Computed`."""
         self._checks = spec.consensus.check_share > 0
@@ -324,7 +324,7 @@ class Shard:
         """Whether the weights have left those of the last commit."""
         self._glitch: Glitch | None = None
         """Like the cheater, it exists only once such a fault has been injected."""
-        self._guard: FiniteGuard = getattr(engine, "guard", FiniteGuard())
+        self._guard = engine.guard
         self._has_bad_step = False
         """Whether an inner step since the last commit has met a gradient that is not finite."""
         self.not_finite: NotFinite | None = None
@@ -342,14 +342,12 @@ class Shard:
         return self._guard.origin if self.not_finite is NotFinite.RESULT and not self.errors.failure else None
 
     def take_attention_logit(self) -> float:
-        """Return the largest attention logit of the last job; 0 if it was not measured, as with simpler engines."""
-        probe = getattr(self._engine, "probe", None)
-        return 0.0 if probe is None else float(probe.take())
+        """Return the largest attention logit of the last job; 0 if it was not measured."""
+        return self._engine.take_attention_logit()
 
     def take_sums(self) -> NamedSums:
         """Return the named sums of the last job. Only a job that ends a training microbatch here can have any."""
-        take: Callable[[], NamedSums] = getattr(self._engine, "take_sums", lambda: NO_SUMS)
-        return take()
+        return self._engine.take_sums()
 
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
@@ -374,8 +372,8 @@ class Shard:
 
     def _run(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Compute a job under the lock, with the tests of its input and any injected fault around it."""
-        # An engine with a guard tests what it decodes. Scores, and the messages of simpler engines, are not encoded.
-        if not hasattr(self._engine, "guard") or self._spec.codec_steps.scores(job.step):
+        # Scores are not encoded, so no engine tests them as it decodes.
+        if not self._engine.tests_inputs or self._spec.codec_steps.scores(job.step):
             self._guard.test_input(lambda: are_finite(tensors))
         if job.kind in COUNTED and job.counts:
             self._kept.before_counting((job.step, job.index))
@@ -391,7 +389,7 @@ class Shard:
 
     def _weights_for(self, job: Job) -> AbstractContextManager[None]:
         """Let a validation compute with the EMA or the optimizer's evaluation weights, if there are such."""
-        if job.purpose is not Purpose.VALIDATE or getattr(self._engine, "evaluation", None) is None:
+        if job.purpose is not Purpose.VALIDATE or self._engine.evaluation is None:
             return nullcontext()
         # In fp32 they take the place of the master weights, which a hash and a state's writer read without the lock.
         wait(self._hashes.values())
@@ -558,7 +556,7 @@ class Shard:
 
         With an injected cheat it is not used, because the cheat changes only the host's copy.
         """
-        exported: ExportedPart | None = getattr(self._engine, "take_exported", lambda: None)()
+        exported = self._engine.take_exported()
         return exported if self._cheater is None else None
 
     def _rounded(

@@ -15,6 +15,7 @@ import numpy as np
 
 from actors.steps.shared.arrays import rank_ranges
 from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.interface import Engine
 
 RANKS = 2
 
@@ -81,14 +82,13 @@ class Ranks:
         self._folder.cleanup()
 
 
-class SplitEngine:
+class SplitEngine(Engine):
     """Looks like an engine of one rank, in runs without joins and snapshots."""
 
     def __init__(self, ranks: Ranks, spec: EngineSpec) -> None:
         self._ranks = ranks
         self._number = ranks.engines
         ranks.engines += 1
-        self.checks = self.calibration = self
         self._first("build", spec)
 
     def _all(self, name: str, *arguments: Any, **named: Any) -> list[Any]:
@@ -100,6 +100,11 @@ class SplitEngine:
     def __getattr__(self, name: str) -> Any:
         is_value = name in ("counted", "parameters_count", "received_size", "received_turn")
         return self._first(name) if is_value else partial(self._first, name)
+
+    @property
+    def gradient_length(self) -> int:
+        """The number of elements of the flat gradient."""
+        return len(self.export_gradient())
 
     def export_gradient(self, out: Any = None) -> Any:
         """Put the ranks' parts together."""

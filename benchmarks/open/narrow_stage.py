@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from actors.interface.role import spares_disks
 from actors.interface.spec import ParticipantSpec
 from actors.open_run.home_fit import FEWEST_KEPT
 from actors.open_run.shard_hooks import is_holder
@@ -126,7 +127,14 @@ def measure(spec: ParticipantSpec) -> dict[str, float]:
     return_freed_memory()  # as a large holder does. What the mock card frees must not stay in the heap either
     meter = Meter(lambda: gpu.used_bytes if gpu else 0)
     with meter.timing("build"):
-        engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=is_holder(spec)))
+        engine = StageEngine(
+            EngineSpec(
+                **Sections.taken_from(spec),
+                stage=spec.stage,
+                rarely_steps=is_holder(spec),
+                shares_state=spares_disks(spec),
+            )
+        )
     shard = Shard(spec, 0, engine)
     length = spec.averaging.interval
     first = next(step for step in range(3000, 4000) if collects_sums(spec.averaging, step)) + 1 - 2 * length

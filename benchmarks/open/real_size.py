@@ -14,9 +14,10 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
+from actors.open_run.holder import holder_memory
 from actors.open_run.home_fit import home_memory, open_stages_by_size
 from actors.open_run.shard_hooks import is_holder
-from actors.shards.memory_fit import holder_memory, member_memory
+from actors.shards.memory_fit import member_memory
 from actors.steps.averaging.formats import rounded_bytes
 from benchmarks.open import host_average, rehearsal
 from benchmarks.open.journey import busy_s

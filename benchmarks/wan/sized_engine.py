@@ -14,10 +14,11 @@ from checkpoint.format.slices import TensorSlice
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
+from sharding.engine.interface import Engine
 from tests.worlds.runtime.numpy_engine import Array, Arrays, Key, NumpyLoss
 
 
-class SizedEngine:
+class SizedEngine(Engine):
     """Implements `ShardEngine` and `RoundEngine` for runs without joins. Its hash is that of the last average."""
 
     def __init__(self, spec: ParticipantSpec, seed: int) -> None:
@@ -80,6 +81,11 @@ class SizedEngine:
 
     def inner_step(self, step: int) -> None:
         """Do nothing."""
+
+    @property
+    def gradient_length(self) -> int:
+        """The number of elements of the flat gradient."""
+        return len(self.export_gradient())
 
     def export_gradient(self, out: Array | None = None) -> Array:
         """Return random values. The codecs' sums are zero unless a step has collected them."""

@@ -60,7 +60,7 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
 def _has_any_split(config: RunConfig, given: Collection[str]) -> bool:
     """Whether a config that names its stages says nothing about ranks. One that names both is taken as it is."""
     names_ranks = any(f"local.{name}" in given for name in SPLITS) or config.local.overrides
-    return not (names_ranks or config.layout.has_holders) and config.ray.address != SLURM
+    return not names_ranks and kind_of_run(config).has_equal_founders(config) and config.ray.address != SLURM
 
 
 def _has_any_layout(config: RunConfig, given: Collection[str]) -> bool:

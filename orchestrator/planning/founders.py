@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from actors.interface.spec import ParticipantSections
-from actors.open_run.holder import holder_settings
-from actors.shards.memory_fit import holder_memory
+from actors.open_run.holder import holder_memory, holder_settings
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.lab_placement import link_mbps, peak_tflops

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from actors.interface.role import role_of
+from actors.interface.role import role_of, spares_disks
 from actors.interface.spec import ParticipantSpec
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
@@ -27,6 +27,7 @@ def real_engine(spec: ParticipantSpec, seed: int) -> StageEngine:
         codec_steps=spec.codec_steps,
         first_step=spec.checkpoint.first_commit,
         first_sample=spec.checkpoint.first_sample,
-        is_holder=role_of(spec).rarely_steps,
+        rarely_steps=role_of(spec).rarely_steps,
+        shares_state=spares_disks(spec),
     )
     return StageEngine(settings)

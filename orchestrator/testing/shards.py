@@ -18,7 +18,7 @@ from actors.shards.group import BuiltStage, JobResult, PartFailedError, ShardLos
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
-from actors.shards.storage.part_saver import checkpoint_state, describe, encode, saved_inventory
+from actors.shards.storage.part_saver import describe, encode, saved_inventory
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared import effects, events
 from actors.steps.shared.shard_jobs import Job, JobKind
@@ -171,7 +171,7 @@ class SimulatedShards:
         engine = self.engine
         count = engine.parameters_count
         state = tuple(map(TensorSlice.of, engine.state_inventory()))
-        length = engine.gradient_length if hasattr(engine, "gradient_length") else len(engine.export_gradient())
+        length = engine.gradient_length
         return await self._do(
             self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(self._shard.hash_of_new_state(), count, length, state)
         )
@@ -243,7 +243,7 @@ class SimulatedShards:
 
     def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
         """The real engine's tensors share its memory, and the next update may come before they are written."""
-        state = checkpoint_state(self.engine)
+        state = self.engine.checkpoint_state
         averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
         inventory = saved_inventory(state, averages=averages, moments=operation.moments)
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}

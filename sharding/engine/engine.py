@@ -50,6 +50,7 @@ from sharding.engine.divided_update import DividedUpdate
 from sharding.engine.evaluation_weights import EvaluationWeights
 from sharding.engine.exported_part import ExportedPart
 from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
+from sharding.engine.interface import Engine
 from sharding.engine.named_state import EMA, Holding, NamedState, OwnedTensor, SliceAddress, StateSlice, initial_state
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
@@ -136,8 +137,10 @@ class EngineSpec(Sections):
     first_step: int = 0
     first_sample: int = 0
     """Where a resumed run begins. A preference-tuning run knows from them which pairs a microbatch has."""
-    is_holder: bool = False
+    rarely_steps: bool = False
     """Whether the engine mostly applies the averages of others, and may never take a step of its own."""
+    shares_state: bool = False
+    """With local steps: whether other processes can read the common weights, so that no file has to be written."""
     in_flight: int = 1
     """The microbatches that it may have between their forward and their backward pass, for estimates of memory."""
     needed_memory: MemoryEstimate | None = None
@@ -166,7 +169,7 @@ class LossResult:
     """Gradient of the stage's input, encoded; None where the input is token ids."""
 
 
-class StageEngine:
+class StageEngine(Engine):
     """The torch side of one shard: computes passes, sums their gradients, and applies updates through DeepSpeed.
 
     A `ShardProcess` makes one for its device. A step has these calls:
@@ -184,6 +187,8 @@ class StageEngine:
     With several ranks, all of them must make the same calls in the same order, or they wait for each other for ever.
     `backward` raises KeyError without its `forward`, and `load_named_state` ValueError for a state that does not fit.
     """
+
+    tests_inputs = True
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
@@ -208,9 +213,9 @@ class StageEngine:
         """The device's name, and the type that it computes with."""
         ranks = form_groups(spec.rank, replace(local, tensor_shares=list(self._tensor_weights())))
         compute_type = self.computes_on.compute_type
-        # 2. Build this rank's slice of the stage. A dormant holder only applies the averages of others, so it needs
+        # 2. Build this rank's slice of the stage. A dormant engine only applies the averages of others, so it needs
         # neither ZeRO nor offload.
-        is_dormant = spec.is_holder and self.device == "cpu" and holds_lean(spec, compute_type)
+        is_dormant = spec.rarely_steps and self.device == "cpu" and holds_lean(spec, compute_type)
         if is_dormant:
             local = replace(local, zero_stage=0, offload="none")
         computed_model = replace(spec.model, dtype=compute_type)
@@ -405,7 +410,7 @@ class StageEngine:
                 shapes,
                 self._accumulator.parts,
                 self.device,
-                shares=spec.layout.has_holders,
+                shares=spec.shares_state,
                 custom=outer_updates(spec, shapes, ranks, self.device),
                 on_card=self._has_weights_on_card,
                 has_ema=bool(spec.optimizer.ema),
@@ -414,9 +419,9 @@ class StageEngine:
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
         self._kept: Tensor | SlicedGradient | None = None
         """The gradient that `keep_gradient` has left on the device for `apply`."""
-        self.calibration = CalibrationStep(self._passes, ranks)
-        self.pairs = StagePairs(self._passes, preference, plan, self._work, ranks)
-        self.checks = StageChecks(
+        self.calibration: CalibrationStep = CalibrationStep(self._passes, ranks)
+        self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, ranks)
+        self.checks: StageChecks = StageChecks(
             self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
         )
         hashed = self._named if self._common is None else self._common
@@ -624,6 +629,10 @@ class StageEngine:
                 self._codecs.count(microbatch.known, before, after, self._passes.counted_once(self._accumulator.add))
             self._work.counted.add(key)
         return sent or None
+
+    def take_attention_logit(self) -> float:
+        """Return the largest attention logit of this rank in the last pass; 0 if it was not measured."""
+        return float(self.probe.take())
 
     def take_sums(self) -> NamedSums:
         """Return the named sums of this rank's rows, once after each `backward` or `loss`. The caller counts them."""

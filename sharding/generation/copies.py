@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from sharding.engine.engine import StageEngine
+from sharding.engine.interface import StateOwner
 from sharding.engine.named_state import MODEL, StateSlice, tensor_name
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
@@ -20,7 +21,7 @@ from sharding.model.stage import build_stage
 from sharding.parallel.frozen import FrozenMatrix
 
 
-class LoadedCopy:
+class LoadedCopy(StateOwner):
     """Takes the trained parameters of a checkpoint as an engine takes its state. Each rank reads for itself."""
 
     def __init__(self, weights: StageWeights) -> None:

@@ -16,6 +16,7 @@ from sharding.engine.broadcast import from_first_rank
 from sharding.engine.device_choice import choose_device, prepare_device
 from sharding.engine.engine import EngineSpec
 from sharding.engine.host_copies import moved
+from sharding.engine.interface import Engine
 from sharding.engine.named_state import MODEL, SliceAddress, StateSlice, tensor_name
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import join_group
@@ -39,7 +40,7 @@ from sharding.plan.partition import stage_parameters, trained_parameters
 from sharding.zero.heap import trim_heap
 
 
-class ServingEngine:
+class ServingEngine(Engine):
     """The torch side of a shard that only generates: weights and caches, without DeepSpeed or an optimizer.
 
     A shard makes one in place of a `StageEngine` if the run does not train. It begins with the initial weights,

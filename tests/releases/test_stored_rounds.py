@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from actors.interface.role import spares_disks
 from actors.open_run.shard_hooks import is_holder
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.stable_storage import AWAY
@@ -70,7 +71,11 @@ def test_each_founder_has_its_vote_and_its_rounds_up_to_the_last_commit():
 @pytest.mark.parametrize("name", ["solar-stoat", "sunny-ocelot", "lilac-eagle"])
 def test_the_stored_rounds_give_the_parameters_that_the_run_had(one_rank, name):
     (spec,) = (spec for spec in founders() if spec.name == name)
-    engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, is_holder=is_holder(spec)))
+    engine = StageEngine(
+        EngineSpec(
+            **Sections.taken_from(spec), stage=spec.stage, rarely_steps=is_holder(spec), shares_state=spares_disks(spec)
+        )
+    )
     shard = Shard(spec, 0, engine)
 
     def restored(commit):

@@ -1,6 +1,7 @@
 """The core never asks whether an extension is on. It asks a policy or a hook what to do."""
 
 import ast
+import re
 
 import pytest
 
@@ -12,12 +13,10 @@ SWITCHES |= {"majority_cuts", "lost_lab_wait_s", "is_of_club"}
 """The settings that switch an extension on, and what merely repeats them."""
 TRANSLATORS = {"actors.interface.spec": {"serve.only"}, "orchestrator.config.run_config": {"serve.only"}}
 """These two say in the core's own word what a setting means: `trains`."""
-HOLDERS = {
-    *("actors.shards.memory_fit", "actors.shards.storage.state_saver", "sharding.config", "sharding.engine.engine"),
-    *("actors.steps.shared.setup", "orchestrator.config.checks"),
-    *("orchestrator.run.cluster.shard_resources", "orchestrator.run.participants.launcher"),
-}
-"""The core starts, sizes and seats holders. What else differs in a run with them is a `RecoveryRules`."""
+MODES = re.compile("members_return|has_holders|is_holder|is_contributor")
+"""The questions about a run's members that only an extension may ask."""
+PUBLISHED = {"actors.interface.status": ["members_return: bool = False"]}
+"""A field of `tessera status --json`, which the core declares, and only a club sets and reads."""
 
 
 def core(*packages: str) -> list[str]:
@@ -60,13 +59,20 @@ def test_the_core_of_the_driver_reads_no_switch_of_an_extension():
 
 
 @pytest.mark.slow
-def test_only_what_looks_after_holders_asks_for_them():
-    def asks(name):
-        return any(
-            isinstance(node, ast.Attribute) and node.attr == "has_holders" for node in ast.walk(load()[name].tree)
-        )
+def test_the_core_never_asks_whether_members_return_or_who_is_a_holder_or_a_contributor():
+    names = core("actors", "checkpoint", "orchestrator", "sharding", "tessera")
+    lines = {name: [line.strip() for line in load()[name].text.splitlines() if MODES.search(line)] for name in names}
+    assert {name: found for name, found in lines.items() if found} == PUBLISHED
 
-    assert set(filter(asks, core("actors", "checkpoint", "orchestrator", "sharding", "tessera"))) == HOLDERS
+
+@pytest.mark.slow
+def test_nothing_probes_an_engine():
+    def probes(name):
+        calls = (node for node in ast.walk(load()[name].tree) if isinstance(node, ast.Call))
+        looked_up = (call.args[0] for call in calls if ast.unparse(call.func) in ("getattr", "hasattr"))
+        return any(ast.unparse(owner).endswith("engine") for owner in looked_up)
+
+    assert list(filter(probes, core("actors", "orchestrator"))) == []
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,6 @@ from typing import Any
 from actors.limits.upload_meter import UploadMeter
 from actors.shards.storage.live_tensors import LiveTensors, SharedReads
 from actors.shards.storage.rank_exchange import open_exchange
-from actors.shards.storage.state_saver import own_state_of
 from checkpoint.catalog import inspect
 from checkpoint.commit import finalize_stage
 from checkpoint.format.errors import CheckpointError
@@ -71,11 +70,6 @@ def describe(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def checkpoint_state(engine: Any) -> Any:
-    """Return what reads and writes an engine's state as checkpoints have it: itself, unless it has more for them."""
-    return getattr(engine, "checkpoint_state", engine)
-
-
 def saved_inventory(state: Any, *, averages: bool, moments: bool = True) -> Sequence[SliceLike]:
     """Return the slices of a `checkpoint_state` that a checkpoint has; see `ParticipantSpec.saves_averages`."""
     inventory: Sequence[SliceLike] = state.state_inventory()
@@ -115,11 +109,11 @@ class PartSaver:
         reads: SharedReads | None = None,
     ) -> None:
         self._meter = meter
-        self._engine = checkpoint_state(engine)
+        self._engine = engine.checkpoint_state
         self._reads = reads or self._engine
         self._lock = lock
         self._seal = seal
-        self._own = own_state_of(engine)
+        self._own = engine.own_state
         self._writes: dict[Key, _Write] = {}
         """Parts that are being written."""
         self._in_store: set[_Write] = set()
@@ -273,7 +267,7 @@ def finalize_parts(
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
-    inventory = saved_inventory(checkpoint_state(engine), averages=averages, moments=moments)
+    inventory = saved_inventory(engine.checkpoint_state, averages=averages, moments=moments)
     store = Store.open(url, PATIENT)
     id = CheckpointId(timeline, commit)
     return encode(finalize_stage(store, id, stage, parts, inventory, seal))
@@ -295,7 +289,7 @@ def load_checkpoint(
         keys: of the stage's layers, if the checkpoint is sealed.
     """
     url, timeline, commit = place
-    state = getattr(engine, "resumed_state", engine)
+    state = engine.resumed_state
 
     def open_stage() -> _StageReader:
         store = Store.open(url)
@@ -308,13 +302,13 @@ def load_checkpoint(
         reader = open_checkpoint(store, manifest, [stage] if same else None, keys)
         if not {one.name for one in inventory if not one.name.startswith(OPTIMIZER_STATE)} <= reader.names():
             reader = open_checkpoint(store, manifest, None, keys)
-        return _StageReader(reader, getattr(engine, "saved_name", lambda tensor, saved: tensor))
+        return _StageReader(reader, engine.saved_name)
 
     def tensors() -> Iterator[tuple[Any, Any]]:
         """Fail inside the iterator, where the engine passes an error on to the other ranks."""
         yield from open_stage().read(state.state_inventory())
 
-    if (own := own_state_of(engine)) is not None:
+    if (own := engine.own_state) is not None:
         engine.discard()
         own.load(open_stage, open_exchange(own), moments=True)
     else:

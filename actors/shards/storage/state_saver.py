@@ -74,11 +74,6 @@ def fetched_state(spec: ParticipantSpec) -> Path:
     return states_folder(spec) / "fetched.state"
 
 
-def own_state_of(engine: Any) -> OwnState | None:
-    """Return what saves and loads this rank's part. Without it, rank 0 has the whole state, as in a simulation."""
-    return getattr(engine, "own_state", None)
-
-
 class StateSaver:
     """Saves the state of the moment at which `begin` is called.
 
@@ -100,7 +95,7 @@ class StateSaver:
         self._rank = rank
         self._tensors: dict[ExportState | SaveSnapshot, LiveTensors] = {}
         """The tensors of the files that are being written."""
-        self._own = own_state_of(engine)
+        self._own: OwnState | None = engine.own_state
         self._joint: dict[ExportState | SaveSnapshot, Future[None]] = {}
         """The files that several ranks are writing."""
         self._views: dict[ExportState, list[Any]] = {}
@@ -122,7 +117,7 @@ class StateSaver:
             for _ in self._engine.named_state():
                 pass
             return
-        if isinstance(operation, ExportState) and operation.is_live and getattr(self._engine, "shared_state", None):
+        if isinstance(operation, ExportState) and operation.is_live and self._engine.shared_state:
             self._views[operation] = [values for _, values in self._engine.named_state()]
             return
         nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())

@@ -49,11 +49,6 @@ class StepSections(Sections):
     """A run always passes its own. A simulation asks for the checks that it studies."""
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
 
-    @property
-    def spares_disks(self) -> bool:
-        """Whether states are provided from memory, and stored as rounds. Both need a state that lasts for a round."""
-        return self.layout.has_holders and self.averaging.has_local_steps
-
 
 @accepts_aliases(
     "stages steps num_microbatches tokens_per_microbatch max_in_flight validate_every validation_microbatches "

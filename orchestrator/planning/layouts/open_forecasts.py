@@ -20,6 +20,7 @@ from actors.open_run.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
 from actors.steps.open_run import settings as open_settings
+from actors.steps.open_run.settings import has_holders
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared.setup import StepSections, StepSetup
 from orchestrator.config.run_config import RunConfig
@@ -172,7 +173,7 @@ class OpenForecasts(LayoutForecasts):
         if machine.box is not None:
             local = self.degrees(stage, train, machine).applied_to(local)
         # Only founders write checkpoints. Their store is often named after the plan.
-        saves = stage.index in self._reserved(stage.stages) or (machine.lab and not run.layout.has_holders)
+        saves = stage.index in self._reserved(stage.stages) or (machine.lab and not has_holders(run.layout))
         checkpoint = replace(run.checkpoint, url="store" if saves else "")
         own = replace(run, layout=layout, train=train, local=local, checkpoint=checkpoint)
         estimate = member_memory if machine.lab or saves else home_memory

@@ -20,13 +20,14 @@ from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt
 from checkpoint.format.slices import TensorSlice
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
+from sharding.engine.interface import StateOwner
 from tests.actors.shards.tensor_bytes import live_tensor_bytes
 from tests.checkpoint.support.small_checkpoint import PARTS, STAGES, inventory, values, write
 
 ID = CheckpointId(0, 5)
 
 
-class Engine:
+class Engine(StateOwner):
     """An engine that records which tensors are asked for."""
 
     def __init__(self, number: int = 5, stage: int = 0) -> None:

@@ -19,11 +19,12 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.storage.store import Store
+from sharding.engine.interface import StateOwner
 from tests.actors.shards.test_part_saver import failure
 from tests.checkpoint.support.small_checkpoint import inventory, values
 
 
-class Engine:
+class Engine(StateOwner):
     """An engine whose updates change its state in place."""
 
     def __init__(self, stage: int, number: int) -> None:

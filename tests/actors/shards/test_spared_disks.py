@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from actors.interface.role import spares_disks
 from actors.shards.shard import Shard
 from actors.shards.storage import live_tensors
 from actors.shards.storage.part_saver import _with_empty_averages, saved_inventory
@@ -42,7 +43,12 @@ class Member:
     def __init__(self, folder, *settings, is_holder=False):
         config = load("cluster_configs/runs/open_small.yaml", [*(f"model.{one}" for one in TINY.split()), *settings])
         self.spec = participant_spec(config, "ada", 0, 2 * is_holder, str(folder))
-        own = EngineSpec(**Sections.taken_from(self.spec), stage=self.spec.stage, is_holder=is_holder)
+        own = EngineSpec(
+            **Sections.taken_from(self.spec),
+            stage=self.spec.stage,
+            rarely_steps=is_holder,
+            shares_state=spares_disks(self.spec),
+        )
         self.engine = StageEngine(own)
         self.shard = Shard(self.spec, 0, self.engine)
         self.snapshots = snapshot_folder(self.spec)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 
 from actors.shards.storage.state_saver import StateSaver, snapshot_folder, states_folder
 from checkpoint.storage import atomic_file
@@ -19,7 +20,7 @@ def test_new_shards_delete_the_snapshot_that_the_last_ones_were_writing_and_noth
     assert len(list(states_folder(participant).iterdir())) == 2
 
     def replace_shards(file):
-        StateSaver(participant, object(), threading.Lock(), 0)
+        StateSaver(participant, SimpleNamespace(own_state=None), threading.Lock(), 0)
 
     stored = snapshots.save_round((0, 3), (0, 1), replace_shards)  # the control process writes these, and lives on
     assert set(states_folder(participant).iterdir()) == {snapshots.path(0, 1), stored}

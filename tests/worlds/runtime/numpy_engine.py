@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSpec
 from checkpoint.format.slices import TensorSlice
+from sharding.engine.interface import Engine
 from sharding.plan.pairs import PassId
 from sharding.plan.rounds import outer_rule, stage_clip_factor
 from tests.worlds.runtime.frozen_model import frozen_digest
@@ -48,7 +49,7 @@ class NumpyLoss(NamedTuple):
     gradient: Arrays
 
 
-class NumpyEngine:
+class NumpyEngine(Engine):
     """One stage with SGD and momentum; computes in float32.
 
     Args:
@@ -76,7 +77,7 @@ class NumpyEngine:
         self.distort: Callable[[Array, bool], Array] | None = None
         self.part_factor = 1.0
         """Fault injection: the replica says that it has moved this many times as far in a round."""
-        self.pairs = NumpyPairs(spec, self.copy_weights, lambda key: self.counted.add(key))
+        self.pairs: NumpyPairs = NumpyPairs(spec, self.copy_weights, lambda key: self.counted.add(key))
         self._frozen = frozen_digest(spec.model, spec.stage)
         self.discard()
 
@@ -194,6 +195,11 @@ class NumpyEngine:
             self._values = own
 
     # One step
+
+    @property
+    def gradient_length(self) -> int:
+        """The number of elements of the flat gradient."""
+        return len(self.export_gradient())
 
     def export_gradient(self, out: Array | None = None) -> Array:
         """The accumulated gradient, a copy."""
