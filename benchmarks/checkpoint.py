@@ -39,9 +39,9 @@ from checkpoint.reader import Reader, bytes_needed, open_checkpoint
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.trustees.key_folder import KeyFolder
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig

@@ -218,7 +218,7 @@ class AgingClub(Player):
             if str(cache.__module__).startswith(
                 (
                     "orchestrator.club",
-                    "orchestrator.artifacts.trustee",
+                    "orchestrator.trustees",
                     "orchestrator.artifacts.saved",
                     "checkpoint",
                     "actors",

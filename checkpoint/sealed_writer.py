@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -22,8 +21,6 @@ from checkpoint.storage.store import Store
 
 if TYPE_CHECKING:
     from torch import Tensor
-SEALED_FILE = re.compile(r"-[0-9a-f]{8}-[0-9]{5}\.distcp$")
-"""How the name of a sealed data file ends."""
 
 
 @dataclass(frozen=True)

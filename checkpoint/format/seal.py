@@ -22,6 +22,10 @@ SEALED_SHARE_BYTES = 64
 KEY_NAME = re.compile(rf"[{NAME_CHARACTERS}-]{{1,32}}")
 PUBLIC_KEY = re.compile(rf"({KEY_NAME.pattern})\.tk1([a-z2-7]{{109}})")
 """A name, and the keys with a checksum."""
+OWNER = "owner"
+"""Name of the user's own key, by which trustees know the runs of this user."""
+SEALED_FILE = re.compile(r"-[0-9a-f]{8}-[0-9]{5}\.distcp$")
+"""How the name of a sealed data file ends."""
 _PLACE = re.compile(
     r"(?:model|optimizer\.\w+)\.(?:(?:layers|before|after)\.(?P<block>\d+)|(?P<first>embed(?:ding)?)|norm|head)(?:\..*)?"
 )

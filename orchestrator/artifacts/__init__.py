@@ -1,1 +1,1 @@
-"""What a run has stored: finding, verifying, unsealing and exporting its checkpoints and records."""
+"""What a run has stored: finding, verifying and exporting its checkpoints and records."""

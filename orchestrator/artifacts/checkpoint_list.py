@@ -21,8 +21,8 @@ from checkpoint.load import load_keys
 from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import store_named
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.saved.kept_stores import store_named
+from orchestrator.artifacts.seals.doubts import Doubt, Doubts
 from orchestrator.config.job_files import UPLOAD_HINT, uploaded_path
 
 COLOURS = {
@@ -63,26 +63,27 @@ def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console)
     Raises StoreError (a ValueError) if the store cannot be read.
     """
     url = store_named(url)
-    runs = StoredRuns(Store.open(url))
-    found = [_with_proof(runs, one, verify) for one in catalog(runs.store, deep=verify)]
+    store = Store.open(url)
+    doubt_about = Doubts(store, lambda: "")
+    found = [_with_proof(store, doubt_about, entry, verify) for entry in catalog(store, deep=verify)]
     if as_json:
         sys.stdout.write(json.dumps([_as_json(one) for one in found], indent=1) + "\n")
     else:
         _print(found, url, verify, console)
         newest = next((one.manifest for one in found if one.manifest is not None), None)
-        if newest is not None and is_kept(runs.store) and (elsewhere := missing_bytes(runs.store, newest)):
+        if newest is not None and is_kept(store) and (elsewhere := missing_bytes(store, newest)):
             stages = ", ".join(map(str, elsewhere))
             console.print(f"Other members keep the data of stage {stages} of the newest one. It is not checked here.")
     return 0 if any(one.state is CheckpointState.GOOD for one in found) else 1
 
 
-def _with_proof(runs: StoredRuns, found: CatalogEntry, verify: bool) -> CatalogEntry:
+def _with_proof(store: Store, doubt_about: Doubt, found: CatalogEntry, verify: bool) -> CatalogEntry:
     """Return a sealed checkpoint as damaged if its run does not name it: all its hashes may fit a forged manifest."""
     if found.state is not CheckpointState.GOOD or found.manifest is None or found.manifest.seal is None:
         return found
     proofs = [(found.id.folder, PROOF), (run_folder(found.manifest.run), "")] if verify else []
-    problems = [f"{path} does not match its hash." for place in proofs for path in changed_files(runs.store, *place)]
-    if (doubt := runs.doubt(found.manifest, lambda: "")) is not None:
+    problems = [f"{path} does not match its hash." for place in proofs for path in changed_files(store, *place)]
+    if (doubt := doubt_about(found.manifest)) is not None:
         problems.append(str(doubt))
     return replace(found, state=CheckpointState.DAMAGED, problems=tuple(problems)) if problems else found
 

@@ -28,7 +28,7 @@ COMMAND_MODULES = (
     "orchestrator.cli.commands.tokenize",
     "orchestrator.cli.commands.torch_import",
     "orchestrator.cli.commands.train",
-    "orchestrator.cli.commands.trustee",
+    "orchestrator.trustees.commands.trustee",
     "orchestrator.club.commands.backup",
     "orchestrator.club.commands.contribute",
     "orchestrator.club.commands.host",

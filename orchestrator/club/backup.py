@@ -34,7 +34,6 @@ from actors.participant.storage.state_dir import CORRECTIONS, HEARD, KEPT, NOTIC
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.free_space import free_bytes
-from orchestrator.artifacts.trustee.key_folder import KEY_FILE
 from orchestrator.club.folder.host_record import HOST_FILES, REVOKED, TICKETS
 from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG, PAGE_JOBS, RESTORED
 from orchestrator.club.formats.notice import stored_notice
@@ -48,6 +47,7 @@ from orchestrator.club.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.join_lock import IN_PART, running_join
 from orchestrator.telemetry.report_folders import REBUILT
+from orchestrator.trustees.key_folder import KEY_FILE
 
 FORMAT = 1
 INDEX = "tessera-backup.json"

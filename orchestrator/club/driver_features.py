@@ -9,8 +9,6 @@ from contextlib import AbstractContextManager
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import member_key
-from orchestrator.artifacts.trustee.sealed_run import owner_key
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.earlier_cuts import EarlierCuts
 from orchestrator.club.folder.missed_records import MissedRecords
@@ -30,6 +28,8 @@ from orchestrator.run.slurm.job import SlurmError, is_running, requeue
 from orchestrator.telemetry.incidents.incident import all_names
 from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.trustees.members import member_key
+from orchestrator.trustees.owner_hooks import owner_key
 
 
 class ClubSite(SiteKind):

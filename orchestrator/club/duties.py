@@ -25,10 +25,6 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.bundles import Bundle, keep_only
 from checkpoint.storage.holding_marks import marked_holdings, stored_marks
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import local_keys
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import REVOKED
@@ -56,6 +52,10 @@ from orchestrator.club.versions.version_data import DATA
 from orchestrator.club.versions.withdrawn import erase_withdrawn
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.joining.clock import CLOCK, Clock
+from orchestrator.trustees.key_folder import local_keys
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee
+from orchestrator.trustees.stored_runs import StoredRuns
 
 # The time between two looks into the store. Each request to a bucket costs money.
 LOOK_S = 2.0

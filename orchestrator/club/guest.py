@@ -12,7 +12,6 @@ from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE
 from actors.transport.security.credentials import RunCrypto
 from checkpoint.format.errors import StoreError
 from checkpoint.sealing.charter import Charter, machine_code
-from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.club.backup import remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
@@ -53,6 +52,7 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
+from orchestrator.trustees.members import member_key
 from sharding.local_config import TRAINING_SPLITS
 
 ASK_S = 1.0

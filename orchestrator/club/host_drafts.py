@@ -9,7 +9,6 @@ from typing import Any
 from rich.console import Console
 
 from checkpoint.storage.bundles import Bundle
-from orchestrator.artifacts.trustee.sealed_run import owner_key
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import (
@@ -48,6 +47,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.run.participants.names import person_group
 from orchestrator.run.preparation.resolve import founding_notes, resolve_data
+from orchestrator.trustees.owner_hooks import owner_key
 
 
 class RunDrafter:

@@ -9,7 +9,6 @@ from actors.membership.state.statements import revocation
 from actors.messaging.gossip_driver import save_revocations
 from actors.transport.connections.address import join_address
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import (
     as_noticed,
@@ -35,6 +34,7 @@ from orchestrator.club.versions.version_data import (
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.joining.role import StartOverError
+from orchestrator.trustees.stored_runs import StoredRuns
 
 
 class SucceededError(ConfigError, StartOverError):

@@ -20,7 +20,6 @@ from actors.transport.security.identity import Identity
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes
@@ -67,6 +66,7 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, Role, RunEnded, StartOverError
 from orchestrator.run.slurm.job import node_count
 from orchestrator.telemetry.incidents.incident import all_names, names
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 OVERDUE_S = 3 * rule.BEAT_S
 """No run starts with a lab that has been silent for this long."""

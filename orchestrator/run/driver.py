@@ -44,7 +44,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.trustee.sealed_run import readers
+from orchestrator.artifacts.seals.sealed_run import readers
 from orchestrator.config.extension import involves_others
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig

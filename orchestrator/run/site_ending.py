@@ -12,7 +12,7 @@ from rich.console import Console
 
 from actors.interface.site import OnSignal
 from actors.steps.member.departure import PASSES_S
-from orchestrator.artifacts.trustee.sealed_run import without_driver
+from orchestrator.artifacts.seals.sealed_run import without_driver
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.standard_streams import can_ask, finish_output
 from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint

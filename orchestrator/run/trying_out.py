@@ -12,7 +12,7 @@ from rich.text import Text
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.consent import opens_alone
+from orchestrator.artifacts.seals.consent import needs_no_consent
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.shareable import shareable
 
@@ -54,7 +54,7 @@ def _opens_here(url: str) -> bool:
     """Whether the model is plain, or the user needs no other trustee for it."""
     try:
         manifest, _ = newest_good(Store.open(url))
-        return manifest.seal is None or opens_alone(manifest)
+        return needs_no_consent(manifest)
     except ValueError:  # the commands say what is wrong
         return True
 

@@ -19,7 +19,7 @@ from actors.steps.shared import effects
 from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.security.identity import Owner
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.trustee.sealed_run import announce, own_trustees
+from orchestrator.artifacts.seals.sealed_run import announce, own_trustees
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint

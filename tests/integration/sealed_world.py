@@ -13,12 +13,12 @@ from actors.transport.security.identity import Owner
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
 from orchestrator.telemetry.ledger.genesis import Genesis, settings_hash
 from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee
+from orchestrator.trustees.stored_runs import StoredRuns, endorsement_text, post_genesis
 from sharding.config import ModelConfig
 from tests.integration.helpers import spec
 from tests.worlds.runtime.world import RuntimeWorld

@@ -19,7 +19,6 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter, machine_code
 from checkpoint.storage.holding_marks import marks_of, write_marks
-from orchestrator.artifacts.trustee.stored_runs import GENESIS
 from orchestrator.club.folder.club_folder import REBUILT, club_named
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.version_results import checkpoint_of
@@ -31,6 +30,7 @@ from orchestrator.club.people.governance import RESTORED, Governance
 from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.config.run_config import ConfigError
 from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.trustees.stored_runs import GENESIS
 from tests.integration.club_world import (
     admit,
     approve,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from actors.participant.decision_history import DecisionHistory
 from actors.steps.shared.effects import DecisionTaken
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals.doubts import newest_undoubted
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.integration.sealed_world import Training
 
 pytestmark = pytest.mark.slow
@@ -59,7 +61,8 @@ def wake_up_late(folder, monkeypatch):
         first = newest().newest_checkpoint[1]
         until(lambda: newest().newest_checkpoint[1] > first + 2)
         training._secrets.update(world._secrets)
-    return slots, woke, StoredRuns(training.store, training.signatures).newest(str, (), "")[0].id.commit
+    doubt = partial(StoredRuns(training.store, training.signatures).doubt, user=str)
+    return slots, woke, newest_undoubted(training.store, doubt, (), "")[0].id.commit
 
 
 def test_the_owner_fetches_every_decision_and_later_checkpoints_are_proven(tmp_path, monkeypatch):

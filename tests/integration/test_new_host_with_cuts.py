@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding
 from orchestrator.club.operate.hosting import host_command
 from orchestrator.club.people.governance import Governance
 from orchestrator.config.run_config import ConfigError
+from orchestrator.trustees.key_folder import local_keys
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 from tests.integration.test_steering_with_cuts import stop_at

@@ -17,10 +17,10 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
-from orchestrator.artifacts.trustee import actions
-from orchestrator.artifacts.trustee.service import Trustee
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
+from orchestrator.trustees import actions
+from orchestrator.trustees.service import Trustee
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, voters
 from tests.integration.sealed_world import AddOnly, Training
 from tests.worlds.runtime.world import RuntimeWorld

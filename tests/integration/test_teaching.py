@@ -14,13 +14,13 @@ from benchmarks.weeks import leaks
 from benchmarks.weeks.examiner import Examiner
 from benchmarks.weeks.six_versions import write_chats as write_questions
 from checkpoint.catalog import newest_good
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.folder.version_results import host_standing
 from orchestrator.club.formats.versions import Version, is_worse
 from orchestrator.run.reference.training import train_whole_model
 from orchestrator.testing.real_engine import real_engine
 from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import kill_after_work
 from tests.integration.tuning import (

@@ -11,12 +11,13 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT
 from actors.transport.security.identity import Identity
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from checkpoint.format.seal import OWNER
 from orchestrator.cli.main import main
 from orchestrator.club.formats.notice import stored_notice
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.config.tickets import Ticket
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.releases.clubs import HOST, INVITED, MOMENTS, PEOPLE, site_folder, state_home, unpack_club
 
 

@@ -11,13 +11,14 @@ from actors.keeping.choice import Disk, stage_copies
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
+from checkpoint.format.seal import OWNER
 from checkpoint.sealing import mailbox
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.log.head import later_head, stored_head
 from orchestrator.config.tickets import Ticket
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.orchestrator.club.homes import Homes, Machines
 from tests.releases.clubs import HOST, INVITED, PEOPLE, WITH_LOG, site_folder, unpack_club
 

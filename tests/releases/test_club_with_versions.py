@@ -8,10 +8,11 @@ import shutil
 import pytest
 
 from actors.participant.storage.state_dir import state_folder
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from checkpoint.format.seal import OWNER
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.conversations import Conversations
 from orchestrator.club.versions.feedback import Feedback
+from orchestrator.trustees.key_folder import KeyFolder
 from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import HOST, PEOPLE, TWO_VERSIONS, site_folder, unpack_club
 

@@ -12,15 +12,16 @@ import pytest
 from actors.migrations import vote_files
 from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.vote_stamp import VoteStamp
+from checkpoint.format.seal import OWNER
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.log.head import current_notice
 from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.orchestrator.club.homes import Homes
 from tests.releases import clubs, labs, switched_labs
 from tests.releases.conftest import FOLDER

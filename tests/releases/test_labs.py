@@ -13,12 +13,13 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
 from actors.shards.storage.state_saver import snapshot_folder
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from checkpoint.format.seal import OWNER
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.log.head import stored_head
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.local_config import LocalConfig
 from tests.releases.conftest import FOLDER
 from tests.releases.labs import (

@@ -13,11 +13,11 @@ from actors.run_events.driver import SettingChanged
 from checkpoint.catalog import newest_good
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.consent import pending_requests
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.cli.main import main
 from orchestrator.inference.gateway.keys import KeyFile, key_hash
 from orchestrator.run.participants.specs import initial_specs
+from orchestrator.trustees.consent import pending_requests
+from orchestrator.trustees.key_folder import KeyFolder
 from tests.releases.conftest import only
 from tests.releases.test_stored import resolved, resumed_losses
 

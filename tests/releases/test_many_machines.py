@@ -10,11 +10,11 @@ from actors.participant.stored_proofs import StoredProof
 from actors.transport.security.identity import Owner
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.open_run.public_page.folder import PageFolder
 from orchestrator.open_run.public_page.summary import Summary
 from orchestrator.open_run.public_page.writer import PageWriter
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.releases.conftest import only
 
 pytestmark = only("many_machines")

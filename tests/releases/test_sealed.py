@@ -10,9 +10,9 @@ import pytest
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.consent import ExportRequest
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.cli.main import main
+from orchestrator.trustees.consent import ExportRequest
+from orchestrator.trustees.key_folder import KeyFolder
 from tests.releases.conftest import only
 
 WEIGHTS = "79b3784a78d1437b8290baf6fb77580ea5b862fbeddec00e2adcc4e0d5444680"

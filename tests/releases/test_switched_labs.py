@@ -14,10 +14,9 @@ from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.format.names import CheckpointId
+from checkpoint.format.seal import OWNER
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.stored_state import is_unconfirmed
@@ -27,6 +26,8 @@ from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_se
 from orchestrator.club.switching.progress import Progress
 from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.releases.labs import HOST, LABS, job_config, log_in, site_folder
 from tests.releases.switched_labs import HASHES, LOSSES, SEATS, STOPPED_AFTER, SWITCHED_AFTER, unpack_switched_labs
 from tests.releases.test_stored import trained_losses

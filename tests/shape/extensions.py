@@ -18,6 +18,7 @@ EXTENSIONS = (
     "orchestrator.open_run",
     "orchestrator.planning",
     "orchestrator.readers",
+    "orchestrator.trustees",
     "sharding.generation",
 )
 COMMANDS = ("orchestrator.cli", *(f"{name}.commands" for name in EXTENSIONS if name.startswith("orchestrator.")))

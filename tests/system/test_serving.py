@@ -13,8 +13,8 @@ import pytest
 from benchmarks.serve.measures import answer_with_kill
 from benchmarks.serve.peer import MODEL, Transformers, chat_prompts
 from benchmarks.serve.served_run import ServedRun, served
-from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.cli.main import main
+from orchestrator.trustees.consent import pending_requests
 from tests.hub import real_model
 from tests.orchestrator.inference.evaluation.test_eval import harness_scores, write_tasks
 from tests.orchestrator.inference.evaluation.test_eval import local_datasets as local_datasets

@@ -6,7 +6,6 @@ import json
 import os
 from collections.abc import Collection
 from dataclasses import dataclass
-from functools import partial
 
 from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect
 from checkpoint.config import CheckpointConfig
@@ -17,10 +16,9 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.artifacts.saved.best import best_checkpoint
 from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
+from orchestrator.artifacts.saved.kept_stores import store_named
 from orchestrator.artifacts.saved.places import nearby
-from orchestrator.artifacts.trustee.key_folder import own_public_key
-from orchestrator.artifacts.trustee.members import store_named
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals.doubts import Doubts, newest_undoubted, own_public_key
 from sharding.pretrained.files import has_gguf, other_weights
 from sharding.pretrained.hub import hub_name_in
 
@@ -64,9 +62,8 @@ def find_checkpoint(
             return _chosen(url, commit, None)
         store = Store.open(url)
         others = {id for id in checkpoint_ids(store) if run and _run_of(store, id) not in (run, None)}
-        runs = StoredRuns(store)
-        newest, unusable = runs.newest(own_public_key, {*skip, *others}, "--commit ")
-        doubt = partial(runs.doubt, user=own_public_key)
+        doubt = Doubts(store, own_public_key)
+        newest, unusable = newest_undoubted(store, doubt, {*skip, *others}, "--commit ")
         chosen, lacking = best_checkpoint(store, newest, doubt, skip) if best else (newest, [])
         return Found(store, url, chosen, unusable + lacking, newest.id if chosen is not newest else None)
     except NoCheckpointError as error:

@@ -82,10 +82,10 @@ def _take_folder(options: argparse.Namespace, rest: list[str]) -> list[str]:
 
 
 def _export(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.export.asking import Consent, RequestWritten, withdraw_requests
     from orchestrator.artifacts.export.new_folder import check_folder, check_writable, local_folder
     from orchestrator.artifacts.export.saved_model import with_saved_model
     from orchestrator.artifacts.export.text_stream import without_control_codes
+    from orchestrator.artifacts.seals.consent import CONSENT, WITHDRAW_REQUESTS, Consent, RequestWritten
     from orchestrator.config.job_files import check_outside_job
 
     def notify(line: str) -> None:
@@ -99,14 +99,15 @@ def _export(options: argparse.Namespace, console: Console) -> int:
         consent.finish(form if saved.model.lora_rank else "")
 
     if options.withdraw:
-        console.print(withdraw_requests(options.checkpoints))
+        console.print(WITHDRAW_REQUESTS.require("--withdraw")(options.checkpoints))
         return 0
     folder = local_folder(options.folder)
     check_outside_job("--request", options.request)
     check_folder(folder, overwrite=options.overwrite)
     check_writable(folder)  # before the trustees are asked
     request = Path(options.request).expanduser() if options.request else None
-    consent = Consent([Path(file).expanduser() for file in options.approval], request, options.wait, notify)
+    approvals = [Path(file).expanduser() for file in options.approval]
+    consent = CONSENT.one_or(Consent)(approvals, request, options.wait, notify)
     consent.place = options.checkpoints
     consent.names_version = options.names_version
     for founder_of in _FOUNDER.all():

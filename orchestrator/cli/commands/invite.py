@@ -48,7 +48,7 @@ def declare(commands: Commands) -> None:
 def _invite(options: argparse.Namespace, console: Console) -> int:
     from actors.run_events.leadership import too_few_voters
     from checkpoint.storage.user_folders import absolute_path
-    from orchestrator.artifacts.trustee.sealed_run import invitation_readers, sealed_for_sites
+    from orchestrator.artifacts.seals.sealed_run import invitation_readers, sealed_for_sites
     from orchestrator.config.job_files import check_outside_job
     from orchestrator.run.participants.invitations import write_invitation
     from orchestrator.run.participants.site_shares import invitation_notes

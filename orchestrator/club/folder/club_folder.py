@@ -16,7 +16,6 @@ from actors.participant.storage.state_dir import KEPT, NOTICE, joined_folders
 from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import is_stray
@@ -34,6 +33,7 @@ from orchestrator.run.participants.guest_store import RESUME, URL
 from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 from orchestrator.telemetry.report_folders import REBUILT
+from orchestrator.trustees.stored_runs import StoredRuns
 
 
 @dataclass(frozen=True)

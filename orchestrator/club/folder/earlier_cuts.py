@@ -13,11 +13,11 @@ from pathlib import Path
 from actors.club.decision_archive import pages_among
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.missed_records import LOOK_S, MissedDecisions, files_by_run
 from orchestrator.telemetry.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
+from orchestrator.trustees.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.telemetry")
 WHOLE = "whole"

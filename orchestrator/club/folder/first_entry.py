@@ -22,8 +22,6 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Seat, chain_rank, followed
 from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.formats.charters import trustee_name
@@ -34,6 +32,8 @@ from orchestrator.club.log.state import ClubState
 from orchestrator.club.migrations.contributions import contributed_files
 from orchestrator.club.migrations.seats import approved_machines, unlisted_founders, within_share
 from orchestrator.config.run_config import RunConfig
+from orchestrator.trustees.members import FURTHER_MACHINE
+from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.plan.layer_shares import LayerShares
 
 

@@ -6,10 +6,10 @@ import shutil
 from pathlib import Path
 
 from actors.participant.storage.state_dir import DECLARED_BOX, KEPT, NOTICE
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log.head import stored_head
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 AWAITS_CUTS = "awaits.cuts"
 """Marks the folder of a lab that has come to a training when that was cut anew."""

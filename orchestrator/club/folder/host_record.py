@@ -14,12 +14,12 @@ from actors.nat.tunnel.protocol import DEFAULT_PORT
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder, joined_folders
 from actors.transport.security.identity import Identity, Owner
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.log.head import FILE as HEAD
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.names import free_name, person_group
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 # In the host's folder. The last two are folders with a file for each name, so that commands need no lock.
 FILE = "training.json"

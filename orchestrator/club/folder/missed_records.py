@@ -21,7 +21,6 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.proofs.proven_run import DecisionChain, follow, proofs_of
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.audit.verification.served_tokens import members_of, why_invalid
 from orchestrator.config.run_config import RunConfig
@@ -30,6 +29,7 @@ from orchestrator.telemetry.ledger import serving_file
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.trustees.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.telemetry")
 

@@ -11,7 +11,6 @@ from actors.participant.storage.participant_folder import LOCK, noted_stage_byte
 from actors.steps.member.departure import SNAPSHOT_BYTES_PER_S
 from checkpoint.sealing.charter import Charter
 from checkpoint.storage.file_lock import is_locked
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.stored_state import RESTORED, last_members
 from orchestrator.club.formats.charters import trustee_name, with_charter
 from orchestrator.club.formats.notice import Notice
@@ -21,6 +20,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 
 TAKE_OVER_S = 150.0

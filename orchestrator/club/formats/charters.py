@@ -13,8 +13,8 @@ from checkpoint.admissions import admitted_entries
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import key_name
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.telemetry.incidents.incident import all_names
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 
 def charter_settings(charters: Sequence[Charter]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from actors.membership.view import Member
 from actors.steps.consensus.schema import ADDED
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.local_config import Ranks
 from sharding.plan.splits import Degrees
 

@@ -15,11 +15,11 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, is_signed
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.machines.participants_file import SPEEDS, ParticipantEntry, SiteEntry, read_sites
 from orchestrator.run.participants.names import person_group
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.splits import DEGREES, Degrees
 
 MAX_BOXES = 64

@@ -15,8 +15,8 @@ from rich.console import Console
 from actors.participant.storage.state_dir import NOTICE, joined_folder
 from actors.transport.security.credentials import RunCrypto
 from checkpoint.format.hashing import digest
+from checkpoint.format.seal import OWNER
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.club.backup import remember_command
 from orchestrator.club.folder.further_boxes import merge_boxes
 from orchestrator.club.folder.host_record import DECLARED, Training
@@ -56,6 +56,7 @@ from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.key_folder import KeyFolder
 from sharding.plan.splits import Degrees
 
 INVITED = "invited.txt"

@@ -14,7 +14,6 @@ from rich.console import Console
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder, joined_folders
 from actors.transport.security.identity import Identity
 from checkpoint.format.seal import key_name
-from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.club.backup import remember_command, remember_settings
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import has_one_command, keep_keys, merge_boxes
@@ -55,6 +54,7 @@ from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.planning.machines.participant import CORES_A_CARD
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
+from orchestrator.trustees.members import member_key
 from sharding.plan.splits import Degrees
 from sharding.pretrained.hub import is_model_source
 

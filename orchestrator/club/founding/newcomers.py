@@ -11,7 +11,6 @@ from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import joined_folders
 from actors.transport.security.identity import Identity
-from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.club.folder.further_boxes import AWAITS_CUTS
 from orchestrator.club.folder.moved_relay import move_relay
 from orchestrator.club.folder.remembered import remembered_guest
@@ -27,6 +26,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.trustees.members import member_key
 
 
 @dataclass(frozen=True)

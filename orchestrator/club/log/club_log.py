@@ -12,11 +12,11 @@ from actors.transport.security.identity import Identity
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.log.changes import Intention, Signature, Word
 from orchestrator.club.log.messages import Inbox, Message, Statement, post
 from orchestrator.club.log.rules import counting, deciders, missing_approvals, why_closed
 from orchestrator.club.log.state import ClubState
+from orchestrator.trustees.key_folder import local_keys
 
 
 @dataclass(frozen=True)

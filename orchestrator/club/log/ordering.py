@@ -14,7 +14,6 @@ from checkpoint.format.holdings import Holdings
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Seat, machine_code
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import KeyFolder, local_keys
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.ballots import Look, Save, Voter, decision, of_voters
 from orchestrator.club.log.changes import Entry
@@ -24,6 +23,7 @@ from orchestrator.club.log.messages import Inbox, Message, post
 from orchestrator.club.log.rules import NotReadyError, fold
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.log.voter_file import VoterFile
+from orchestrator.trustees.key_folder import KeyFolder, local_keys
 
 MAX_STEPS = 16
 """The maximum number of steps in one look. Each is a vote or an entry, so that a quorum on one machine need not wait

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.log import changes as log
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 
 def changes_between(charters: Sequence[Charter], proposal: Charter) -> tuple[log.Change, ...]:

@@ -17,7 +17,6 @@ from checkpoint.format.seal import MAX_TRUSTEES
 from checkpoint.sealing.charter import Charter, Seat, Spans, machine_code
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.mailbox import LIFETIME
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.formats.charters import obeys, trustee_name
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, VersionState, version_of
@@ -33,6 +32,7 @@ from orchestrator.club.log.switch_rules import (
     with_later_cuts,
     with_signatures,
 )
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 MAX_FILE_BYTES = 256_000_000
 MAX_OFFERS = 64

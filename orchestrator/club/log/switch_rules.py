@@ -11,11 +11,9 @@ from actors.steps.consensus.committed_view import founding_text
 from actors.transport.security.identity import authority_id, is_signed
 from checkpoint.admissions import spans_of
 from checkpoint.format.names import CheckpointId
+from checkpoint.format.seal import OWNER
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.sealing.keys import PublicKey
-from orchestrator.artifacts.trustee.key_folder import OWNER
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
-from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.formats.charters import charter_settings
 from orchestrator.club.formats.labs import LabsPlan, SignedCut
 from orchestrator.club.formats.notice import OF_A_START, CutStart, Notice
@@ -24,6 +22,8 @@ from orchestrator.club.log.run_rules import commit_of
 from orchestrator.club.log.state import ClubState, signed_notice
 from orchestrator.config.roster import voters_of
 from orchestrator.telemetry.ledger.genesis import fingerprint
+from orchestrator.trustees.members import FURTHER_MACHINE
+from orchestrator.trustees.stored_runs import endorsement_text
 
 UNSIGNED = "The new host has not signed the cuts that are approved now. It repeats `tessera host --take-over`."
 MAX_BRANCHES = 32

@@ -11,7 +11,6 @@ from typing import Any
 
 from actors.interface.status import MeshStatus, RunPhase
 from checkpoint.sealing.charter import machine_code
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.stored_state import RESTORED
@@ -27,6 +26,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.rows.conversations import Conversation
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 Json = dict[str, Any]
 MAX_SAMPLED = 3

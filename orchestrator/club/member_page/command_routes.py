@@ -15,7 +15,6 @@ from aiohttp import web
 from pydantic import BaseModel
 
 from checkpoint.storage.free_space import free_bytes
-from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.member_page.access import check_runs_commands
@@ -23,6 +22,7 @@ from orchestrator.club.member_page.club_view import objective_for_new_files
 from orchestrator.club.member_page.flag_advice import in_words_of_page
 from orchestrator.club.member_page.jobs import Jobs
 from orchestrator.telemetry.format.text import size
+from orchestrator.trustees.consent import pending_requests
 
 KINDS = ("invite", "file", "version", "backup", "export")
 UPLOAD = "upload"

@@ -26,7 +26,6 @@ from pydantic import BaseModel, ValidationError
 
 from actors.inference.serving.requests import Reason
 from actors.interface.status import MeshStatus
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import RESTART_S
 from orchestrator.club.folder.stored_state import RESTORED
@@ -51,6 +50,7 @@ from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.inference.gateway.server import MAX_BODY, preflight, refusal
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.page")
 SCRIPTS = (

@@ -25,11 +25,11 @@ from actors.unpacking import unpack_untrusted
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.moved_relay import present_relays
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.network.asking import Network
+from orchestrator.trustees.key_folder import local_keys
 
 log = logging.getLogger("tessera.hosting")
 _CONTEXT = b"tessera/relay-mail/1\n"

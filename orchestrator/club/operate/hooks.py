@@ -11,7 +11,7 @@ import yaml
 from rich.console import Console
 
 from actors.participant.storage.state_dir import has_joined, joined_folders
-from orchestrator.artifacts.trustee.members import store_named
+from orchestrator.artifacts.saved.kept_stores import store_named
 
 if TYPE_CHECKING:
     from actors.interface.status import MeshStatus

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from rich.console import Console
 
 from checkpoint.sealing.charter import Admission, Charter
-from orchestrator.artifacts.trustee.actions import plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant
@@ -24,6 +23,7 @@ from orchestrator.club.people.governance import Governance, Question, ask, reque
 from orchestrator.club.people.setting_requests import SettingRequests
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.config.run_config import ConfigError
+from orchestrator.trustees.actions import plain_printer
 
 
 def approve(club_name: str, request: str, name: str, stage: int | None, console: Console) -> int | None:

@@ -7,11 +7,11 @@ from functools import partial
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.actions import awaits_person, open_requests
-from orchestrator.artifacts.trustee.consent import REFUSED, ExportRequest
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.people.governance import Governance, Question
+from orchestrator.trustees.actions import awaits_person, open_requests
+from orchestrator.trustees.consent import REFUSED, ExportRequest
 
 
 def open_questions(club: ClubFolder) -> list[Question]:

@@ -23,10 +23,7 @@ from checkpoint.format.holdings import Holding
 from checkpoint.sealing.charter import Admission, Charter, Seat, machine_code
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import KeyFolder, local_keys
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE, member_key
-from orchestrator.artifacts.trustee.sealed_run import chosen_threshold
-from orchestrator.artifacts.trustee.stored_runs import endorsement_text
+from orchestrator.artifacts.seals.sealed_run import chosen_threshold
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import is_unconfirmed
@@ -50,6 +47,9 @@ from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.run.control.change_effects import described_return
 from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.key_folder import KeyFolder, local_keys
+from orchestrator.trustees.members import FURTHER_MACHINE, member_key
+from orchestrator.trustees.stored_runs import endorsement_text
 from sharding.plan.steering import described
 
 PROMPT = "Is the code the same, and do you agree (y/N)? "

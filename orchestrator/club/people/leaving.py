@@ -14,7 +14,6 @@ from checkpoint.load import load_keys, load_manifest
 from checkpoint.resealing import has_trustees_of
 from checkpoint.sealing.charter import Charter
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.start import end_command
 from orchestrator.club.formats.versions import pinned_checkpoints
@@ -23,6 +22,7 @@ from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 LOOK_S = 1.0
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.charters import change_lines
 from orchestrator.club.formats.versions import VersionState
@@ -19,6 +18,7 @@ from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.people.governance import Governance, run_change_lines
 from orchestrator.club.versions.contributions import Contributions, State
+from orchestrator.trustees.key_folder import local_keys
 
 OPEN_REQUESTS = "open-requests.json"
 """The file in a member's folder with the open requests that she has made or agreed to, as codes by their hashes."""

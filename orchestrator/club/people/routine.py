@@ -9,7 +9,6 @@ from checkpoint.admissions import spans_of
 from checkpoint.sealing.charter import machine_code
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.first_entry import EarlierClub, voted_machines
 from orchestrator.club.folder.host_record import REVOKED
@@ -22,6 +21,7 @@ from orchestrator.club.log.run_rules import why_not_allowed
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.versions.fallback import ending_of
+from orchestrator.trustees.stored_runs import StoredRuns
 
 
 def sign_routine(club: ClubFolder, club_log: ClubLog, store: Store, earlier: EarlierClub | None) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.formats.labs import SignedCut
 from orchestrator.club.log.state import ClubState
 from orchestrator.telemetry.format.text import share
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 
 def cut_lines(cuts: Iterable[SignedCut]) -> Iterator[str]:

@@ -21,7 +21,6 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import AWAITS_CUTS
 from orchestrator.club.folder.settings import KEEPERS, kept_url
@@ -35,6 +34,7 @@ from orchestrator.club.switching.job_nodes import Node, placement
 from orchestrator.club.switching.rule import CutSpeed
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.local_config import DeviceKind, LocalOverride
 
 

@@ -21,7 +21,6 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.head import stored_head
@@ -29,6 +28,7 @@ from orchestrator.club.switching.carried import with_steering
 from orchestrator.club.switching.cuts import own_seats
 from orchestrator.club.switching.going_back import last_return, leads_to_run, way_back
 from orchestrator.club.switching.rule import BEGINNING, Presence, Saved, WayBack
+from orchestrator.trustees.stored_runs import StoredRuns
 
 RUN_NOTES = "switching.json"
 

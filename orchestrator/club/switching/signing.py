@@ -11,7 +11,6 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import next_sample
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.formats.notice import OF_A_START, Notice, write_founders
@@ -27,6 +26,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.carried_over import after_skips
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import shared_settings_of
+from orchestrator.trustees.key_folder import local_keys
 
 
 def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:

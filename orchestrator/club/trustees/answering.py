@@ -11,17 +11,17 @@ from pathlib import Path
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import (
+from orchestrator.config.loading import config_hash
+from orchestrator.config.run_config import RunConfig
+from orchestrator.trustees.key_folder import (
     KEY_FILE,
     KeyFolder,
     TrusteeError,
     local_keys,
 )
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee, answering
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.config.loading import config_hash
-from orchestrator.config.run_config import RunConfig
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee, answering
+from orchestrator.trustees.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.trustee")
 

@@ -6,14 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.seal import MAX_TRUSTEES, key_name
-from orchestrator.artifacts.trustee.key_folder import (
-    OWNER,
-    KeyFolder,
-    played_key,
-    played_keys,
-)
+from checkpoint.format.seal import MAX_TRUSTEES, OWNER, key_name
 from orchestrator.config.run_config import ConfigError
+from orchestrator.trustees.key_folder import KeyFolder, played_key, played_keys
 
 
 def check_hosted_trustees(settings: CheckpointConfig) -> None:

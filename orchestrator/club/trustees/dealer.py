@@ -23,7 +23,7 @@ from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.service import DEALER
+from orchestrator.trustees.service import DEALER
 
 
 @dataclass

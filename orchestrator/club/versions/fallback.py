@@ -19,7 +19,6 @@ from actors.transport.security.identity import Owner
 from checkpoint.catalog import catalog
 from checkpoint.format.names import ascii_name
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.folder.version_results import host_standing, is_last
 from orchestrator.club.formats.notice import Ending, Notice
@@ -27,6 +26,7 @@ from orchestrator.club.formats.versions import is_worse, version_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.founding import founding_signature
+from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.config import CodecConfig
 from sharding.train_config import TrainConfig
 

@@ -15,8 +15,7 @@ from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
-from orchestrator.artifacts.trustee.sealed_run import announce, invitation_entries
+from orchestrator.artifacts.seals.sealed_run import announce, invitation_entries
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.lab_seats import labs_plan
 from orchestrator.club.folder.settings import as_noticed
@@ -46,6 +45,7 @@ from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import partition, trained_parameters
 

@@ -30,7 +30,6 @@ from orchestrator.artifacts.saved.saved_tokenizer import (
     load_tokenizer,
     resumes_a_chat_model,
 )
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.errors import DataError
@@ -53,6 +52,7 @@ from orchestrator.inference.gateway.vocabulary import Vocabulary, sampling_defau
 from orchestrator.inference.serving.client import MeshModel
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.trustees.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"

@@ -16,9 +16,9 @@ from checkpoint.resealing import charters_after
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.artifacts.saved.changed_settings import saved_settings
-from orchestrator.artifacts.trustee.key_folder import KeyFolder, TrusteeError, played_keys
-from orchestrator.artifacts.trustee.members import kept_here
 from orchestrator.config.job_files import check_outside_job
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, played_keys
+from orchestrator.trustees.members import kept_here
 
 
 def read_grant(path: Path) -> Grant:

@@ -26,7 +26,6 @@ from actors.interface.spec import ParticipantSections
 from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
 from checkpoint.sealing.keys import PrivateKey
-from orchestrator.artifacts.trustee.key_folder import played_keys
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.evaluations import Figure, add_figures
@@ -34,6 +33,7 @@ from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.telemetry.config import is_task_name
 from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
 from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.trustees.key_folder import played_keys
 
 PROGRAM = (sys.executable, "-m", "orchestrator.inference.evaluation.while_training")
 LOG = "evaluation.log"

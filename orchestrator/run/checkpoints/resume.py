@@ -41,8 +41,8 @@ from orchestrator.artifacts.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.artifacts.saved.choice import choose_checkpoint
-from orchestrator.artifacts.trustee.sealed_run import owner_of, threshold_change, with_trustees
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals.doubts import Doubts, newest_undoubted
+from orchestrator.artifacts.seals.sealed_run import owner_of, threshold_change, with_trustees
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -295,11 +295,10 @@ def chosen_checkpoint(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple
         store = Store.open(settings.resume)
         if settings.resume_commit is not None:
             return choose_checkpoint(store, settings, skip)
-        runs = StoredRuns(store)
-        user = partial(owner_of, config)
-        manifest, unusable = runs.newest(user, skip, "checkpoint.resume_commit=")
+        doubt = Doubts(store, partial(owner_of, config))
+        manifest, unusable = newest_undoubted(store, doubt, skip, "checkpoint.resume_commit=")
         if not config.site.trains:
-            manifest, lacking = best_checkpoint(store, manifest, partial(runs.doubt, user=user), skip)
+            manifest, lacking = best_checkpoint(store, manifest, doubt, skip)
             unusable += lacking
         return manifest, unusable
     except ValueError as error:

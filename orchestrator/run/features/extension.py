@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from orchestrator.artifacts.trustee.sealed_run import played_trustees
+from orchestrator.artifacts.seals.sealed_run import played_trustees
 from orchestrator.config.run_config import RunConfig
 from sharding.extensions import Hook, MissingExtensionError
 

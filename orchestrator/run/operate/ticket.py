@@ -18,7 +18,7 @@ from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
-from orchestrator.artifacts.trustee.sealed_run import readers
+from orchestrator.artifacts.seals.sealed_run import readers
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import RunData, Settings, Ticket, reachable_addresses
 from orchestrator.data.config import PART

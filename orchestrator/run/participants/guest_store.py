@@ -14,8 +14,8 @@ from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.trustee.sealed_run import plain_checkpoints
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals.doubts import sealed_runs
+from orchestrator.artifacts.seals.sealed_run import plain_checkpoints
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.shareable import shareable
 
@@ -84,7 +84,7 @@ def with_store_if_there(
         if not given and ("::" in url or not (os.path.isabs(url) or "://" in url)):
             raise StoreError("it is neither a folder nor a URL.")
         store = Store.open(url)
-        if not any(run.checkpoint.owner == settings.owner for run in StoredRuns(store).named(config.run_id)):
+        if not sealed_runs(store).has_run(config.run_id, settings.owner):
             raise StoreError("the run's files are not there.")
         rights = probe_rights(store, name)
     except StoreError as error:

@@ -15,7 +15,7 @@ from pathlib import Path
 from actors.membership.view import Member
 from actors.transport.security.identity import Identity, Owner, chain_as_der
 from actors.transport.security.vouchers import Voucher
-from orchestrator.artifacts.trustee.sealed_run import invitation_entries, sealed_for_sites
+from orchestrator.artifacts.seals.sealed_run import invitation_entries, sealed_for_sites
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.roster import DECIDED_BY_DATA, ROSTER, Roster, Sealing, read_roster, sealing_in
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -29,7 +29,7 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.run_events.base import RunEvent
 from actors.shards.shard_room import HeadStart, ShardOptions
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.trustee.sealed_run import announce
+from orchestrator.artifacts.seals.sealed_run import announce
 from orchestrator.config.extension import involves_others, kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.machines import reserved_nodes

@@ -19,12 +19,12 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.shared import effects
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.stored_state import FINISHED
 from orchestrator.club.formats.versions import Version
 from orchestrator.club.switching.progress import RunNotes
 from orchestrator.club.versions.room import DATA
 from orchestrator.testing.home import Home
+from orchestrator.trustees.key_folder import local_keys
 from tests.integration.switching.returns import Returns
 from tests.integration.switching.story import LOST_LAB_WAIT_S, Story, Strike
 from tests.worlds.life.audit import why_closed

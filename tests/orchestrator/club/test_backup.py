@@ -15,8 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from actors.participant.storage.state_dir import state_folder
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.members import kept_here
+from checkpoint.format.seal import OWNER
 from orchestrator.club import backup
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
@@ -26,6 +25,8 @@ from orchestrator.club.host_config import remembered_for
 from orchestrator.club.log.voter_file import FILE as VOTES
 from orchestrator.club.member_page.conversations import Conversation, Conversations
 from orchestrator.config.loading import config_hash
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.members import kept_here
 from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import site_folder, unpack_club
 

@@ -14,9 +14,8 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import DAYS, Identity
 from actors.transport.security.vouchers import Voucher, holder_of, install_renewal, read_chain, renewal_for
 from checkpoint.format.names import WRITER_NAME, ascii_name
+from checkpoint.format.seal import OWNER
 from checkpoint.sealing.keys import PublicKey
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.artifacts.trustee.members import kept_here, member_key
 from orchestrator.audit.verification.people import people_of
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
@@ -31,6 +30,8 @@ from orchestrator.config.validation import validated
 from orchestrator.planning.offers import Offer
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.names import person_group
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.members import kept_here, member_key
 from tests.releases.clubs import site_folder
 
 

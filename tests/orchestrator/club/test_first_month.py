@@ -10,13 +10,13 @@ from dataclasses import replace
 import pytest
 
 from actors.participant.storage.state_dir import joined_folder, state_folder
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.backup import remember_command
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.formats.notice import store_notice
 from orchestrator.club.log.head import stored_head
+from orchestrator.trustees.key_folder import local_keys
 from tests.orchestrator.club.labs import CPU, FOUNDING, code_in
 from tests.orchestrator.club.login_nodes import advised
 from tests.releases.labs import job_spec, site_folder

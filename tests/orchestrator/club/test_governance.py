@@ -23,7 +23,6 @@ from checkpoint.sealing.charter import CHARTER, Charter, followed, machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.holding_marks import marks_of, write_marks
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club import runner
 from orchestrator.club import succession as take_over
 from orchestrator.club.folder.club_folder import ClubFolder
@@ -36,6 +35,7 @@ from orchestrator.club.people.governance import Governance
 from orchestrator.club.people.leaving import is_sealed_for, what_is_left
 from orchestrator.club.trustees.dealer import Dealer
 from orchestrator.config.loading import load
+from orchestrator.trustees.key_folder import local_keys
 from tests.orchestrator.club.homes import Machines, copy_kept_files
 from tests.releases.clubs import PEOPLE, state_home
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from orchestrator.artifacts.trustee.key_folder import KEY_FILE
 from orchestrator.club.backup import _restore_key
 from orchestrator.club.log.voter_file import VoterFile
+from orchestrator.trustees.key_folder import KEY_FILE
 
 
 def test_only_the_restored_one_of_two_keys_with_one_name_recovers(tmp_path):

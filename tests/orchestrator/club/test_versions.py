@@ -13,7 +13,6 @@ import pytest
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.storage.stable_storage import StableStorage
 from checkpoint.load import load_manifest
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder, checkpoint_place
 from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.club.folder.stored_state import StoredState, mark_damaged
@@ -32,6 +31,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shared_tokens import shared_data, shared_files
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.plan.lr_schedule import learning_rate
 from tessera.own_parts import prepared
 from tests.orchestrator.club.homes import write_chats

@@ -9,8 +9,6 @@ from collections import Counter
 
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from orchestrator.artifacts.trustee.key_folder import local_keys
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.audit.shares import stored_runs
 from orchestrator.audit.shares.division import shares_of
 from orchestrator.audit.shares.lineage import lineage_of
@@ -18,6 +16,8 @@ from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version, version_of
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.trustees.key_folder import local_keys
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.worlds.life.exports import opened_hash
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import Player

@@ -9,8 +9,7 @@ from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
 from actors.run_events.run_end import RunHandedOver
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.trustee.members import member_key
-from orchestrator.artifacts.trustee.sealed_run import announce, owner_key
+from orchestrator.artifacts.seals.sealed_run import announce
 from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
@@ -22,6 +21,8 @@ from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.testing.home import Condition, Home
+from orchestrator.trustees.members import member_key
+from orchestrator.trustees.owner_hooks import owner_key
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import Program
 

@@ -8,10 +8,10 @@ from actors.participant.storage.state_dir import KEPT
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.kept import end_wishes, missing_bytes, wish_for
 from checkpoint.load import load_named_manifest
-from orchestrator.artifacts.trustee.consent import PendingExport
-from orchestrator.artifacts.trustee.members import kept_here
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version
+from orchestrator.trustees.consent import PendingExport
+from orchestrator.trustees.members import kept_here
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.rule_watch import RuleViolation
 from tests.worlds.life.world import LifeWorld

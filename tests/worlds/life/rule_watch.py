@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.run.participants.names import person_group
+from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.trace import Trace, Violation

@@ -23,7 +23,7 @@ from checkpoint.format.hashing import digest
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
-from orchestrator.artifacts.trustee.service import Trustee
+from orchestrator.trustees.service import Trustee
 from tests.worlds.life.machine import STATE
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import in_background, sleep

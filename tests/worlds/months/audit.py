@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from collections import Counter
 from contextlib import closing
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -17,7 +18,7 @@ from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.proofs import proven_run
 from orchestrator.artifacts.saved.best import best_checkpoint
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals.doubts import newest_undoubted
 from orchestrator.audit.shares import stored_runs
 from orchestrator.audit.shares.division import shares_of
 from orchestrator.audit.shares.lineage import lineage_of
@@ -27,6 +28,7 @@ from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from orchestrator.testing.home import Home
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.worlds.months.clients import records_folder
 from tests.worlds.months.world import ModelLost, MonthsWorld
 from tests.worlds.runtime.numpy_engine import NumpyEngine
@@ -65,10 +67,11 @@ def _has_named_manifest(world: MonthsWorld, home: Home) -> bool:
 
 def _open_model(world: MonthsWorld, runs: StoredRuns, url: str) -> None:
     """The newest proven checkpoint is of the last step. It and the best one have the weights that members held."""
-    manifest, _ = runs.newest(lambda: "", (), "")
+    doubt = partial(runs.doubt, user=lambda: "")
+    manifest, _ = newest_undoubted(runs.store, doubt, (), "")
     if manifest.id.commit != world.step or not (manifest.ends_early or world.step == world.story.steps):
         raise ValueError(f"the newest proven checkpoint is {manifest.id.folder}")
-    best, lacking = best_checkpoint(runs.store, manifest, lambda one: runs.doubt(one, lambda: ""), ())
+    best, lacking = best_checkpoint(runs.store, manifest, doubt, ())
     if lacking:
         raise ValueError(f"{lacking[0].id.folder}: {lacking[0].problems[0]}")
     for one in {manifest.id: manifest, best.id: best}.values():

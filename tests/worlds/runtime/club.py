@@ -21,10 +21,6 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.kept import missing_bytes
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns, post_genesis
 from orchestrator.club.folder.settings import DEFAULTS, KEEPERS, kept_url
 from orchestrator.club.formats.charters import with_charter
 from orchestrator.config.given import from_file
@@ -34,6 +30,10 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.testing.home import EPOCH, Home
 from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.trustees.key_folder import KeyFolder
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee
+from orchestrator.trustees.stored_runs import StoredRuns, post_genesis
 from tests.worlds.runtime.founding import HOST_ADDRESS, config_of, found
 from tests.worlds.runtime.generating_shards import GeneratingNumpyShards
 from tests.worlds.runtime.numpy_model import base_spec

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from actors.interface.spec import ParticipantSections, ParticipantSpec
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from checkpoint.format.seal import OWNER
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Application, Notice
@@ -33,6 +33,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.testing.home import EPOCH, Home
+from orchestrator.trustees.key_folder import KeyFolder
 
 HOST_ADDRESS = "memory:1"
 

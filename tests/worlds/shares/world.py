@@ -21,7 +21,7 @@ from actors.steps.shared.stage_assignment import group_of, holdings_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of
-from orchestrator.artifacts.trustee.rules import granted_layers
+from orchestrator.trustees.rules import granted_layers
 from sharding.plan.layer_shares import LayerShares
 from sharding.train_config import LostStagePolicy
 from tests.worlds.nodes import Node

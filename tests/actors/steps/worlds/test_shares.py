@@ -28,7 +28,7 @@ HOLES = {
         [("actors.steps.member.acceptor.ProposalCheck.error", lambda *given: "")],
         12,
     ),
-    "trustees do not count": ([("orchestrator.artifacts.trustee.rules.refusal", lambda *given: "")], 1),
+    "trustees do not count": ([("orchestrator.trustees.rules.refusal", lambda *given: "")], 1),
 }
 """What is replaced, and a seed that shows it."""
 

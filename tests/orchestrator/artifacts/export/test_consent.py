@@ -16,11 +16,11 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import SealTerms
 from checkpoint.retention import clean_up_run
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.export import asking
-from orchestrator.artifacts.trustee import actions as command
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.trustees import actions as command
+from orchestrator.trustees import asking
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.orchestrator.artifacts.export.runs import SMALL, base_model, train
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,6 @@ import pytest
 from actors.limits.allowance import LEAVE
 from checkpoint.kept import has_wish
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.club import this_machine
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.access import OWN_KEY, key_path
@@ -25,6 +24,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.role import RunEnded
+from orchestrator.trustees.consent import pending_requests
 from tests.orchestrator.club.homes import copy_kept_files
 from tests.orchestrator.club.member_page.conftest import opened
 from tests.orchestrator.inference.gateway.support import until
@@ -212,12 +212,8 @@ def test_a_refused_export_ends_and_says_who_has_refused(page, finish, capsys, mo
         page.homes.at("Ada")
 
     store = Store.open(ClubFolder.find("club").url)
-    monkeypatch.setattr(
-        "orchestrator.artifacts.export.asking.is_locked", lambda path: True
-    )  # as if her run were going on
-    monkeypatch.setattr(
-        "orchestrator.artifacts.export.asking.time", SimpleNamespace(monotonic=time.monotonic, sleep=refuse)
-    )
+    monkeypatch.setattr("orchestrator.trustees.asking.is_locked", lambda path: True)  # as if her run were going on
+    monkeypatch.setattr("orchestrator.trustees.asking.time", SimpleNamespace(monotonic=time.monotonic, sleep=refuse))
     if not is_waiting:
         page.homes.run(capsys, "export", "club", "out", "--wait", "1e-9", code=2)
         refuse()

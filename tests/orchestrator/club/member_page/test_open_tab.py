@@ -11,12 +11,12 @@ import pytest
 
 from actors.transport.security.identity import Identity
 from checkpoint.sealing.charter import machine_code
-from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.versions import DraftedRun, Version
 from orchestrator.club.member_page.access import OWN_KEY, key_path, link_with_key
 from orchestrator.club.member_page.server import PageServer, RunNow
 from orchestrator.club.versions.contributions import Contributions, State
+from orchestrator.trustees.consent import pending_requests
 from tests.browser import AT_HOME, NARROW, WIDE, chromium, needs_chromium
 from tests.orchestrator.club.homes import Homes, write_chats
 from tests.orchestrator.club.member_page.conftest import opened

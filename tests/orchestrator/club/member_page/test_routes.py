@@ -13,8 +13,6 @@ import pytest
 from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.consent import PendingExport, pending_requests
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.version_results import checkpoint_of
@@ -28,6 +26,8 @@ from orchestrator.club.versions.feedback import Feedback
 from orchestrator.config.run_config import RunConfig
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.keys import KeyFile
+from orchestrator.trustees.consent import PendingExport, pending_requests
+from orchestrator.trustees.key_folder import local_keys
 from tests.orchestrator.club.homes import Machines, copy_kept_files
 from tests.ports import free_ports
 from tests.releases.clubs import site_folder

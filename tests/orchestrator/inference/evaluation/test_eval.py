@@ -19,7 +19,6 @@ from checkpoint.load import load_keys
 from orchestrator.artifacts.export import saved_model
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
-from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.cli.main import main, parse_arguments
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
@@ -27,6 +26,7 @@ from orchestrator.inference.evaluation.grants import read_grant
 from orchestrator.inference.evaluation.runner import evaluate
 from orchestrator.inference.evaluation.targets import served_target
 from orchestrator.inference.gateway.vocabulary import Vocabulary
+from orchestrator.trustees.key_folder import KeyFolder
 from tests.actors.inference.serving.engine_world import EngineWorld
 from tests.orchestrator.inference.gateway.support import serving
 from tests.releases.conftest import only

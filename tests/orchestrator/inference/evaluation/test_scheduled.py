@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.artifacts.trustee.sealed_run import with_trustees
+from orchestrator.artifacts.seals.sealed_run import with_trustees
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.evaluations import read_figures

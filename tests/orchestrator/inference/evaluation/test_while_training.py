@@ -9,12 +9,12 @@ import pytest
 
 from actors.inference.serving.grants import Grant
 from actors.inference.serving.requests import Finish, Reason, RefusedError, ServingState, Update
-from orchestrator.artifacts.trustee.key_folder import played_key
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.inference.evaluation.scheduled import Job
 from orchestrator.inference.evaluation.while_training import score
 from orchestrator.inference.gateway.vocabulary import Vocabulary
+from orchestrator.trustees.key_folder import played_key
 from sharding.sampling.rule import Score
 
 

@@ -12,8 +12,8 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.kept import wish_for
-from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.formats.versions import Version
+from orchestrator.trustees.key_folder import local_keys
 from tests.worlds.life.audit import why_closed
 from tests.worlds.life.labs.contract import Contract
 from tests.worlds.life.labs.founding import RELAY, Founding

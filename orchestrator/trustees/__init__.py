@@ -9,3 +9,11 @@ If k is at most half of n, two separate sets of trustees can each give out layer
 A run keeps a checkpoint whose export waits for consent, until it is exported or the request is withdrawn. That needs
 the right to write to the store.
 """
+
+HOOK_MODULES = (
+    "orchestrator.trustees.asking",
+    "orchestrator.trustees.consent",
+    "orchestrator.trustees.key_folder",
+    "orchestrator.trustees.owner_hooks",
+    "orchestrator.trustees.stored_runs",
+)

@@ -16,10 +16,8 @@ from actors.participant.storage.stable_storage import BEGAN
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee import sealed_run
-from orchestrator.artifacts.trustee.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
-from orchestrator.artifacts.trustee.sealed_run import announce, readers, without_driver
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.seals import sealed_run
+from orchestrator.artifacts.seals.sealed_run import announce, readers, without_driver
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -30,6 +28,9 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.site_tickets import site_genesis
+from orchestrator.trustees import owner_hooks
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
+from orchestrator.trustees.stored_runs import StoredRuns
 from tests.checkpoint.support.small_checkpoint import save
 from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.run.test_invitations import HOMES, TWO
@@ -207,7 +208,7 @@ def test_a_key_is_made_once_and_a_damaged_or_readable_one_is_refused() -> None:
 
 def test_the_keys_of_a_site_do_not_answer_for_the_run_of_another_owner(site: RunConfig, monkeypatch) -> None:
     resolved("checkpoint.trustees=[owner]")  # an own training, before
-    monkeypatch.setattr(sealed_run, "Trustee", lambda *given: pytest.fail("a key is played"))
+    monkeypatch.setattr(owner_hooks, "Trustee", lambda *given: pytest.fail("a key is played"))
     with sealed_run.played_trustees(site, is_chosen=True):
         assert played_keys() and not without_driver(site.checkpoint)
 

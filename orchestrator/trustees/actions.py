@@ -16,6 +16,7 @@ from rich.console import Console
 from actors.participant.storage.state_dir import kept_stores
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import OWNER
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.kept import missing_bytes
 from checkpoint.load import load_manifest
@@ -25,7 +26,11 @@ from checkpoint.sealing.requests import KeyAnswer, KeyRequest
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.trustee.consent import (
+from orchestrator.artifacts.saved.kept_stores import store_named
+from orchestrator.config.job_files import check_outside_job
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.trustees.consent import (
     ExportRequest,
     export_requests,
     proof_paths,
@@ -33,14 +38,11 @@ from orchestrator.artifacts.trustee.consent import (
     stages_text,
     write_bundle,
 )
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder, TrusteeError
-from orchestrator.artifacts.trustee.members import kept_here, store_named
-from orchestrator.artifacts.trustee.rules import Policy
-from orchestrator.artifacts.trustee.service import Trustee, answer_until, answers_of, has_granted
-from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.config.job_files import check_outside_job
-from orchestrator.environment.output.shareable import shareable
-from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustees.members import kept_here
+from orchestrator.trustees.rules import Policy
+from orchestrator.trustees.service import Trustee, answer_until, answers_of, has_granted
+from orchestrator.trustees.stored_runs import StoredRuns
 
 Say = Callable[[str], None]
 

@@ -6,7 +6,7 @@ import contextlib
 import re
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -24,7 +24,9 @@ from checkpoint.sealing.requests import WRONG_SHARES, withdraw
 from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.artifacts.trustee.consent import (
+from orchestrator.artifacts.seals.consent import Consent, RequestWritten
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.trustees.consent import (
     PendingExport,
     forget_request,
     opens_alone,
@@ -34,10 +36,9 @@ from orchestrator.artifacts.trustee.consent import (
     stages_text,
     with_founder,
 )
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder, TrusteeError, local_keys
-from orchestrator.artifacts.trustee.members import kept_here
-from orchestrator.artifacts.trustee.service import LOCAL_POLL_S, REMOTE_POLL_S
-from orchestrator.environment.output.shareable import shareable
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, local_keys
+from orchestrator.trustees.members import kept_here
+from orchestrator.trustees.service import LOCAL_POLL_S, REMOTE_POLL_S
 
 SEALED_SUFFIX = re.compile(r"-[0-9a-f]{8}$")
 """What follows the name of a participant as the writer of a sealed part."""
@@ -45,32 +46,15 @@ PROGRESS_S = 10.0
 """The time between two lines about files that are on their way."""
 
 
-class RequestWritten(Exception):  # noqa: N818
-    """Ends the command without an export, because the file of `--request` is written. It is not an error."""
-
-
 @dataclass
-class Consent:
+class TrusteeConsent(Consent):
     """The trustees' consent for one checkpoint. It covers the merged model and the adapter, which reveal the same."""
 
-    approvals: Sequence[Path]
-    """Files that trustees have sent."""
-    request: Path | None
-    """Write the request to this file, instead of waiting."""
-    wait_s: float
-    """The time to wait for approvals in the store."""
-    say: Callable[[str], None]
     _pending: PendingExport | None = None
     _kept: Store | None = None
     """The store, if members keep it."""
     _is_connected: bool = False
     """Whether a participant runs on this machine, which syncs the store's files with the other members."""
-    founder: str = OWNER
-    """The name of a club's first host, whose key is called `owner`."""
-    names_version: bool = False
-    """Whether the command has --version, which chooses the checkpoint and cannot be combined with --commit."""
-    place: str = ""
-    """The checkpoints as the user has named them, for the command that trustees are to run."""
     _kept_at: str = "yours"
     """The folder of the kept store."""
 

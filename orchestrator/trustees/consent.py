@@ -18,7 +18,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.participant.stored_proofs import PROOF
 from checkpoint.format.errors import DamagedError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.seal import SealTerms
+from checkpoint.format.seal import OWNER, SealTerms
 from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
@@ -35,8 +35,8 @@ from checkpoint.sealing.requests import (
 )
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder, TrusteeError, own_key
-from orchestrator.artifacts.trustee.stored_runs import UNPROVEN, StoredRuns
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, own_key
+from orchestrator.trustees.stored_runs import UNPROVEN, StoredRuns
 
 # Of a request file.
 MAX_FILE_BYTES = 256 << 20

@@ -15,7 +15,7 @@ from actors.transport.security.identity import check_private
 from actors.transport.wire.errors import IdentityError
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import Holding, Holdings
-from checkpoint.format.seal import KEY_NAME, SealTerms
+from checkpoint.format.seal import KEY_NAME, OWNER, SealTerms
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import SECRET_BYTES, PrivateKey
@@ -24,8 +24,6 @@ from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.job_files import check_outside_job
 
-OWNER = "owner"
-"""Name of the user's own key, by which trustees know the runs of this user."""
 KEY_FILE = "trustee.key"
 PLAYED = "played"
 LOCK_S = 30.0

@@ -73,25 +73,25 @@ def declare(commands: Commands) -> None:
 
 
 def _key(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.actions import show_key
+    from orchestrator.trustees.actions import show_key
 
     return show_key(options.key)
 
 
 def _run(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.actions import AnswerOptions, answer_requests
+    from orchestrator.trustees.actions import AnswerOptions, answer_requests
 
     return answer_requests(typed_options(AnswerOptions, options), console)
 
 
 def _ask(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.actions import exchange_files
+    from orchestrator.trustees.actions import exchange_files
 
     return exchange_files(options.store, options.answers, options.out, console)
 
 
 def _approve(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.actions import ApproveOptions, approve_exports
+    from orchestrator.trustees.actions import ApproveOptions, approve_exports
 
     founders = {key: name for known in _FOUNDERS.all() for key, name in known().items()}
     return approve_exports(typed_options(ApproveOptions, options), console, founders)

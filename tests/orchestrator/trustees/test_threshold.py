@@ -11,9 +11,9 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.rules import Policy, run_refusal
 from orchestrator.config.loading import load
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.trustees.rules import Policy, run_refusal
 from sharding.plan.layer_shares import LayerShares
 from tests.checkpoint.support.small_checkpoint import save
 

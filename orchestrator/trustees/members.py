@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from pathlib import Path
 
 from actors.participant.storage.state_dir import kept_stores
-from checkpoint.catalog import catalog, checkpoint_ids
+from checkpoint.catalog import catalog
+from checkpoint.format.seal import OWNER
 from checkpoint.resealing import charters_after
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.key_folder import (
-    KEY_FILE,
-    OWNER,
-    KeyFolder,
-    folder_of,
-    local_keys,
-)
+from orchestrator.trustees.key_folder import KEY_FILE, KeyFolder, folder_of, local_keys
 
 FURTHER_MACHINE = re.compile(r"-[0-9]+$")
 """The suffix of the name of a person's second or later ticket."""
@@ -44,11 +38,3 @@ def _key_for(store: Path) -> KeyFolder:
     seal = next((one.manifest.seal for one in catalog(kept) if one.manifest and one.manifest.seal), None)
     trustees = set() if seal is None else set(seal.trustees).union(*(x.trustees for x in charters_after(kept, seal)))
     return next((one for one in (own, *local_keys()) if str(one.key.public) in trustees), own)
-
-
-def store_named(place: str) -> str:
-    """Return this machine's folder of a club if the user has written its name, and else the place itself."""
-    with contextlib.suppress(ValueError):  # this user has no home
-        if place and (stores := kept_stores(place)) and not checkpoint_ids(Store.open(place)):
-            return str(stores[0])
-    return place

@@ -6,7 +6,7 @@ a person's key ─signs─> the run's authority ─signs─> its first members �
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, lru_cache
 
@@ -19,11 +19,10 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.roster import UNREADABLE
 from actors.steps.consensus.timeline import timeline_of
-from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, newest_good
+from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.errors import DamagedError, NoCheckpointError
+from checkpoint.format.errors import DamagedError
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.resealing import charters_after
 from checkpoint.sealing import mailbox
@@ -178,6 +177,10 @@ class StoredRuns:
                     self._runs[path] = None
         return [run for path in paths if (run := self._runs[path]) is not None and run.genesis.run_id == run_id]
 
+    def has_run(self, run_id: str, owner: str) -> bool:
+        """Whether the store has a run of this id that the person with this public key owns."""
+        return any(run.checkpoint.owner == owner for run in self.named(run_id))
+
     def naming(self, manifest: Manifest) -> tuple[StoredRun, Decision] | None:
         """Return the run of a sealed manifest, and the decision that names it or has a member that has signed it.
 
@@ -214,10 +217,8 @@ class StoredRuns:
     def doubt(self, manifest: Manifest, user: Callable[[], str]) -> DamagedError | None:
         """Return why a checkpoint may be a guest's forgery, so that it is used only if a user names it.
 
-        user: returns the user's public key, empty without one. It is not asked about a store without sealed runs.
+        user: returns the user's public key, empty without one.
         """
-        if manifest.seal is None and mailbox.TRUST not in self.store.folders():
-            return None
         if (owner := user()) and (manifest.seal is None or manifest.seal.owner != owner):
             older = catalog(self.store)
             seals = [one.manifest.seal for one in older if one.manifest is not None and one.id < manifest.id]
@@ -231,23 +232,3 @@ class StoredRuns:
         except DamagedError as error:
             return error
         return None if is_proven else DamagedError(manifest.id.manifest, UNPROVEN)
-
-    def newest(
-        self, user: Callable[[], str], skip: Collection[CheckpointId], option: str
-    ) -> tuple[Manifest, list[CatalogEntry]]:
-        """Return the newest good checkpoint without a `doubt`, in the form of `newest_good`.
-
-        `option` is the command's option by which the user names a commit.
-        """
-        doubted: dict[CheckpointId, CatalogEntry] = {}
-        while True:
-            try:
-                manifest, unusable = newest_good(self.store, skip=lambda id: id in skip or id in doubted)
-            except NoCheckpointError:
-                if not doubted:
-                    raise
-                first = doubted[max(doubted)]
-                raise NoCheckpointError(f"{first.problems[0]} {option}{first.id.commit} takes it anyway.") from None
-            if (doubt := self.doubt(manifest, user)) is None:
-                return manifest, [*doubted.values(), *unusable]
-            doubted[manifest.id] = CatalogEntry(manifest.id, CheckpointState.DAMAGED, manifest, (str(doubt),))

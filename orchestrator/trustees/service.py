@@ -32,8 +32,8 @@ from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.folder_watch import FolderWatch
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import FileInfo, Store
-from orchestrator.artifacts.trustee.key_folder import KeyFolder, TrusteeError
-from orchestrator.artifacts.trustee.rules import (
+from orchestrator.trustees.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustees.rules import (
     Policy,
     Refusal,
     admission_refusal,
@@ -41,7 +41,7 @@ from orchestrator.artifacts.trustee.rules import (
     run_refusal,
     threshold_fall,
 )
-from orchestrator.artifacts.trustee.stored_runs import UNPROVEN, StoredRuns, proving_run
+from orchestrator.trustees.stored_runs import UNPROVEN, StoredRuns, proving_run
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import is_within
 

@@ -1,0 +1,1 @@
+"""The commands of trustees. See `orchestrator/cli/__init__.py`."""
