@@ -2,8 +2,8 @@
 #   tessera plan --config experts_30b.yaml --participants experts_30b.participants.yml
 #   tessera train --config experts_30b.yaml data.source=/data/shards
 #
-# It has 30.5 billion parameters, of which 3.35 billion are active. Each node holds a quarter of the layers with
-# all their experts, and its GPUs split the microbatch and the optimizer's state.
+# It has 30.5 billion parameters, of which 3.35 billion are active. Each node holds a quarter of the layers. Each of its
+# GPUs has 16 of a layer's 128 experts, and an eighth of the microbatch.
 model:
   config: example:experts_30b  # that is experts_30b.json. Name your own file, a model's folder, or a name on the Hub
 layout:
@@ -11,7 +11,7 @@ layout:
   replicas: 1
   max_model_share: 1.0  # all nodes are yours
 local:
-  data_parallel: 8
+  expert_parallel: 8
   dtype: auto
   activation_checkpointing: auto
 codec:

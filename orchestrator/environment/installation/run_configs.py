@@ -43,6 +43,7 @@ USES = {
         "A mixture of experts of 30 billion parameters",
         "plan --config {} --participants {participants}",
     ),
+    "long_8b.yaml": ("Sequences of 131,072 tokens", "plan --config {} --participants {participants}"),
     "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
     "labs.yaml": ("Four labs and 8 billion parameters", "plan --config {} --participants {participants}"),
     "centres.yaml": (

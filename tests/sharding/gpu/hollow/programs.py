@@ -125,12 +125,12 @@ def lab_stage(stage, *settings):
     return on_ranks(spec.local.world_size, run_rank, spec)
 
 
-def experts_stage(stage):
-    """Take one rank of a stage of experts_30b.yaml through a step and a validation; see `real_size`."""
+def node_stage(name, stage):
+    """Take one rank of a stage of a shipped config through a step and a validation; see `real_size`."""
     trust_the_card()
-    from tests.sharding.gpu.hollow.real_size import experts_spec, step_alone
+    from tests.sharding.gpu.hollow.real_size import node_spec, step_alone
 
-    return step_alone(experts_spec(int(stage), os.path.abspath("node")))
+    return step_alone(node_spec(name, int(stage), os.path.abspath("node")))
 
 
 def train_on_a_bus(deadline_s):

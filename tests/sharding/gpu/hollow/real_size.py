@@ -6,8 +6,9 @@ import ctypes
 import io
 import math
 import os
+import re
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -36,9 +37,10 @@ def lab_spec(stage, settings, folder):
     return replace(spec, checkpoint=sealed, needs=replace(spec.needs, gpus=1.0))
 
 
-def experts_spec(stage, folder):
-    """Return the participant of a stage of experts_30b.yaml."""
-    spec = participant_spec(load([str(RUNS / "experts_30b.yaml")], ["local.device=cuda"]), "node", stage, 0, folder)
+def node_spec(name, stage, folder):
+    """Return the participant of a stage of a shipped config for nodes of eight cards."""
+    config = load([str(RUNS / name)], ["local.device=cuda", "local.compile=false"])
+    spec = participant_spec(config, "node", stage, 0, folder)
     return replace(spec, needs=replace(spec.needs, gpus=1.0))
 
 
@@ -75,7 +77,7 @@ class Rank:
         with self.phase("build"):
             self.engine = StageEngine(EngineSpec(**Sections.taken_from(spec, local=spec.shard_local), **place, **needs))
         self.shard = Shard(spec, rank, self.engine)
-        self.labels = np.zeros((spec.train.microbatch_size // spec.local.data_parallel, spec.train.seq_len), np.int32)
+        self.labels = np.zeros((spec.train.microbatch_size // spec.local.row_ranks, spec.train.seq_len), np.int32)
 
     def counters(self):
         return {name: self.stub.hollow_bytes(name.encode()) for name in COUNTERS}
@@ -166,7 +168,57 @@ class Rank:
         }
 
 
+@contextmanager
+def other_expert_ranks(ranks):
+    """Stand in for what rank 0 learns from the other expert parallel ranks: what they hold, and what they send.
+
+    No kernel computes a routing, so the counts are those that uniform routers give on average.
+    """
+    import torch
+
+    from sharding.parallel.pieces import Piece
+    from sharding.parallel.token_exchange import ExpertPlacement
+
+    def layout(own, world_size, device):
+        experts = {name: found for name in own if (found := re.fullmatch(r"(.*experts\..*)\.(\d+)\.weight", name))}
+        per_rank = (1 + max(int(found[2]) for found in experts.values())) // ranks
+        pieces = {name: [piece] * world_size for name, piece in own.items()}
+        for name, found in experts.items():
+            pieces[name] = [Piece()] * world_size
+            pieces[name][int(found[2]) // per_rank] = own[f"{found[1]}.0.weight"]
+        return pieces
+
+    routed = ExpertPlacement.routed
+    to_list = torch.Tensor.tolist
+
+    def routed_evenly(placement, compute, x, chosen, weights):
+        tokens, choices = chosen.shape
+        experts = placement.held[-1].stop
+        missing = math.comb(experts - len(placement.own), choices) / math.comb(experts, choices)
+        sizes = [[[round(tokens * (1 - missing))] * ranks, [tokens * choices // ranks] * ranks]] * 2
+
+        def counts(tensor):
+            return sizes if tensor.shape == (2, 2, ranks) else to_list(tensor)
+
+        with mock.patch("torch.Tensor.tolist", counts):
+            return routed(placement, compute, x, chosen, weights)
+
+    with (
+        mock.patch("sharding.engine.named_state.gather_layout", layout),
+        mock.patch("sharding.engine.slice_sums.gather_layout", layout),
+        mock.patch.object(ExpertPlacement, "routed", routed_evenly),
+    ):
+        yield
+
+
 def step_alone(spec):
+    """Return what `_step_alone` finds."""
+    ranks = spec.local.expert_parallel
+    with other_expert_ranks(ranks) if ranks > 1 else nullcontext():
+        return _step_alone(spec)
+
+
+def _step_alone(spec):
     """Let rank 0 take a step with HOLLOW_ALONE, and the next passes, which have the optimizer's state beside them."""
     import torch
 
