@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING
 
+from checkpoint.encryption import BEGIN_ATTEMPT, SEALED, Attempt, open_writer
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import PartPlace
 from checkpoint.format.part_index import PartIndex
@@ -19,7 +20,6 @@ from checkpoint.format.receipts import PartReceipt
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, narrow, part_of, split_rows
 from checkpoint.part_writer import PartWriter, WriteSizes
-from checkpoint.sealed_writer import Attempt, SealedPartWriter
 from checkpoint.storage.ranks import Ranks
 from checkpoint.storage.store import Store
 
@@ -80,17 +80,14 @@ def write_part_jointly(
 
     def allot(counted: list[tuple[int, set[int]]]) -> tuple[list[int], Attempt | None]:
         layers = sorted({layer for _, of_rank in counted for layer in of_rank})
-        attempt = Attempt.begin(place, seal, layers) if seal else None
+        attempt = BEGIN_ATTEMPT.require(SEALED)(place, seal, layers) if seal else None
         return list(accumulate((number for number, _ in counted), initial=0)), attempt
 
     first_files, attempt = ranks.agree(count, allot)
 
     def write() -> PartIndex:
         first = first_files[ranks.rank]
-        if seal is None:
-            writers.append(PartWriter(open_store(), place, sizes, first))
-        else:
-            writers.append(SealedPartWriter(open_store(), place, seal, sizes, first, attempt))
+        writers.append(open_writer(open_store(), place, seal, sizes, first, attempt))
         unwritten = entries()
         for length in files:
             writers[0].add_file(islice(unwritten, length))
@@ -103,9 +100,7 @@ def write_part_jointly(
     except Exception:
         own.clear()
         for writer in writers:
-            writer.abort()
-            if isinstance(writer, SealedPartWriter):
-                writer.discard()
+            writer.discard()
         raise
 
 

@@ -12,8 +12,6 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex, parse_index
 from checkpoint.format.receipts import FileRecord, PartReceipt
 from checkpoint.format.strict_json import MalformedError, VersionMismatchError
-from checkpoint.resealing import present_keys
-from checkpoint.sealing.shares import KeySet, StoredKey
 from checkpoint.storage.store import Store
 
 
@@ -86,23 +84,3 @@ def load_part(store: Store, manifest: Manifest, stage: int, receipt: PartReceipt
     if not index.is_sealed_by(manifest.seal):
         raise DamagedError(f"{manifest.id.stage(stage)}/{receipt.index_file}", "is not sealed as its manifest says")
     return index
-
-
-def load_keys(store: Store, manifest: Manifest) -> KeySet:
-    """Return the sealed keys of all layers of a sealed checkpoint. Raises DamagedError, StoreError.
-
-    Their terms name its present trustees, who may have succeeded those of the manifest.
-    """
-    return present_keys(store, load_first_keys(store, manifest))
-
-
-def load_first_keys(store: Store, manifest: Manifest) -> KeySet:
-    """Return the keys of all layers as the checkpoint's writers have sealed them, before any change of trustees."""
-    assert manifest.seal is not None
-    keys = [
-        StoredKey(key, part.writer, f"{manifest.id.stage(stage.stage)}/{part.index_file}")
-        for stage in manifest.stages
-        for part in stage.parts
-        for key in load_part(store, manifest, stage.stage, part).keys
-    ]
-    return KeySet(manifest.id, manifest.seal, tuple(keys))

@@ -137,6 +137,10 @@ class PartWriter:
         entries = tuple(self._entries)
         return PartIndex(place.stage, place.part, place.parts, place.writer, self._sizes.block_bytes, files, entries)
 
+    def discard(self) -> None:
+        """Abort after a failure. The files stay, since a later attempt of this writer replaces them."""
+        self.abort()
+
     def abort(self) -> None:
         """Stop writing and release memory. Files that were written stay, but no receipt names them."""
         for future, _ in self._waiting:

@@ -13,14 +13,14 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from checkpoint.encryption import DECRYPTOR, SEALED, SealedBlocks
 from checkpoint.format.errors import IncompatibleError, SealedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
+from checkpoint.format.seal import commitment
 from checkpoint.format.slices import DTYPE_BYTES, SliceLike, TensorSlice, coverage_error, narrow
 from checkpoint.format.tensor_entry import empty, fill, value_bytes
 from checkpoint.load import load_part
-from checkpoint.sealing.blocks import BlockDecryptor
-from checkpoint.sealing.shares import commitment
 from checkpoint.storage.store import Store
 from checkpoint.verify import read_blocks
 
@@ -34,7 +34,7 @@ READ_AHEAD = 2
 _MAX_KEPT = 16
 """So are up to this many ranges that a later slice needs. If several ranks have written a piece of each tensor, their
 files are read side by side."""
-Fetched = bytes | BlockDecryptor
+Fetched = bytes | SealedBlocks
 """The content of a block range, plain or sealed."""
 
 
@@ -169,7 +169,7 @@ class Reader:
         self._read.append(len(data))
         if (key := self._key(blocks.index, blocks.file)) is None:
             return data
-        return BlockDecryptor(data, key, blocks.file, blocks.first, blocks.index.content_block_bytes, path)
+        return DECRYPTOR.require(SEALED)(data, key, blocks.file, blocks.first, blocks.index.content_block_bytes, path)
 
     def _key(self, index: PartIndex, file: int) -> bytes | None:
         layer = index.files[file].layer
@@ -275,7 +275,7 @@ class ReadAhead:
             number = self._at[id(source.index), file, at // size]
             start = at - self._order[number].first * size
             data = self._get(number)
-            assert not isinstance(data, BlockDecryptor)
+            assert not isinstance(data, SealedBlocks)
             piece = memoryview(data)[start : start + source.stop - at]
             self._uses[number] -= 1
             yield piece
@@ -288,7 +288,7 @@ class ReadAhead:
         while at < source.stop:
             number = self._at[id(source.index), source.entry.file, at // size]
             blocks = self._get(number)
-            assert isinstance(blocks, BlockDecryptor)
+            assert isinstance(blocks, SealedBlocks)
             self._uses[number] -= 1
             at += blocks.read_into(at - self._order[number].first * size, out[at - source.start :])
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
+from checkpoint.encryption import awaiting_consent
 from checkpoint.evaluated import spared_for_evaluation
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.requests import awaited_checkpoints
 from checkpoint.storage.store import Store
 
 ROOM_FACTOR = 1.05
@@ -149,7 +149,7 @@ def clean_up_run(
     waiting = spared_for_evaluation(store, found, rules)
     spared = {*busy, *rules.pinned_ids, *(one.id for one in manifests if not rules.may_delete(one, run))}
     if any(one.seal for one in manifests):
-        spared |= awaited_checkpoints(store)
+        spared |= awaiting_consent(store)
     needed = ROOM_FACTOR * max((one.tensor_bytes for one in manifests if one.run == run), default=0)
     deleted = 0
     while True:

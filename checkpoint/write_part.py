@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING
 
+from checkpoint.encryption import open_writer
 from checkpoint.format.names import PartPlace
 from checkpoint.format.receipts import PartReceipt
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, narrow, part_of
-from checkpoint.part_writer import PartWriter, WriteSizes
-from checkpoint.sealed_writer import SealedPartWriter
+from checkpoint.part_writer import WriteSizes
 from checkpoint.storage.store import Store
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def write_in_steps(
     missing: dict[str, list[TensorSlice]] = {}
     for piece in part_of(inventory, place.part, place.parts):
         missing.setdefault(piece.name, []).append(piece)
-    writer = PartWriter(store, place, sizes) if seal is None else SealedPartWriter(store, place, seal, sizes)
+    writer = open_writer(store, place, seal, sizes)
     try:
         for described, values in tensors:
             held = TensorSlice.of(described)
@@ -76,8 +76,7 @@ def write_in_steps(
             raise ValueError(f"{len(names)} tensors of the inventory are missing, the first is {names[0]!r}.")
         return writer.finish()
     except Exception:
-        if isinstance(writer, SealedPartWriter):
-            writer.discard()
+        writer.discard()
         raise
     finally:
         writer.abort()

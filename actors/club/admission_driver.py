@@ -17,9 +17,9 @@ from actors.steps.shared import events
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.stage_assignment import stage_for, strengths
 from actors.steps.shared.step_state import StepContext
-from checkpoint.admissions import Admissions, Applicant, spans_of, stored_applicants
 from checkpoint.format.errors import StoreError
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.admissions import Admissions, Applicant, spans_of, stored_applicants
+from checkpoint.sealing.format.charter import machine_code
 from checkpoint.storage.store import Store
 
 # The time between two looks into the store. Each request to a bucket costs money.

@@ -28,7 +28,7 @@ from actors.keeping.listing import MAX_FILE_BYTES, Kind, place_of
 from actors.unpacking import unpack_untrusted
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import WISHES
-from checkpoint.sealing.mailbox import LOG, REACHED, is_past, reached_entry
+from checkpoint.mailbox import LOG, REACHED, is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 from checkpoint.storage.store import Store
 

@@ -23,10 +23,10 @@ from actors.participant.stored_proofs import packed, unpacked
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import DecisionsNotKept
 from actors.steps.consensus.proof import ProvenDecision
+from checkpoint import mailbox
 from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import digest
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from actors.inference.shard_calls import LoadPublished
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.extension import ParticipantParts
-from actors.participant.sealed_store import SealedStore
+from actors.participant.sealed_checkpoints import SealedCheckpoints
 from actors.run_events.checkpoints import PublishedNotLoaded
 from actors.steps.shared.step_state import StepContext
 
@@ -22,7 +22,7 @@ class PublishedVersion:
 
     parts: ParticipantParts
     checkpoint: PublishedCheckpoint
-    sealed: SealedStore
+    sealed: SealedCheckpoints
     changed: Callable[[], None]
     """Called when the weights have arrived."""
     is_loaded: bool = False

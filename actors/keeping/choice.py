@@ -13,7 +13,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
-from checkpoint.sealing.mailbox import is_past, reached_entry
+from checkpoint.mailbox import is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 
 MAX_UNFINISHED = 2

@@ -20,7 +20,7 @@ from blake3 import blake3
 from actors.steps.consensus.schema import Channel
 from actors.unpacking import unpack_untrusted
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.mailbox import ASKING, LOG, REACHED
+from checkpoint.mailbox import ASKING, LOG, REACHED
 from checkpoint.storage.bundles import HASH, TEXTS, WISH
 
 # The largest file, and all listings of one member together: about 100,000 files.

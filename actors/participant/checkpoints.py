@@ -17,7 +17,7 @@ from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.node_keeping import NodeKeeping
-from actors.participant.sealed_store import SealedStore
+from actors.participant.sealed_checkpoints import SealedCheckpoints
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
@@ -134,7 +134,7 @@ class RunCheckpoints:
     """Called with events for the user."""
     records: Sequence[CommitRecord]
     """The commit records of the decided steps; the newest last."""
-    sealed: SealedStore | None = None
+    sealed: SealedCheckpoints | None = None
     """The sealed store of a run with trustees."""
     keeping: KeepingDriver | None = field(default=None, kw_only=True)
     """The driver of the keeping protocol, in a run whose members keep its checkpoints."""

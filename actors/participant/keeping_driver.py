@@ -39,10 +39,10 @@ from actors.steps.shared.checkpoint_rules import known_manifests
 from actors.steps.shared.shard_jobs import ChunkOf, Payload
 from actors.steps.shared.step_state import StepContext
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.encryption import awaiting_consent
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy
-from checkpoint.sealing.requests import awaited_checkpoints
 
 # The time between two looks at the folder, into which shards and trustees write. It grows while nothing changes.
 BUSY_SCAN_S = 0.25
@@ -331,7 +331,7 @@ class KeepingDriver:
         disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
         needed = set(last_before_gap(folder.store, self._context.setup.run_id))
-        needed |= awaited_checkpoints(folder.store)  # the asker's wish is known only while she is here
+        needed |= awaiting_consent(folder.store)  # the asker's wish is known only while she is here
         # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
         bests = (one.best for id, one in folder.manifests.items() if id in (run.newest, run.whole))
         needed.update(best.checkpoint for best in bests if best and best.checkpoint)

@@ -44,7 +44,7 @@ from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.live_source import LiveSource
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
-from actors.participant.sealed_store import SealedStore
+from actors.participant.sealed_checkpoints import SEALED_STORE
 from actors.participant.snapshot_copies import SnapshotCopies
 from actors.participant.standstill import find_standstill
 from actors.participant.status_snapshot import describe_run
@@ -357,7 +357,7 @@ class ParticipantRuntime:
             self._spawn(self.snapshot_copies.fetch())
         if spec.checkpoint.is_sealed:
             sign = self._crypto.sign
-            checkpoints.sealed = SealedStore(
+            checkpoints.sealed = SEALED_STORE.require("checkpoint.trustees")(
                 spec, context, sign, self.handle, report, self._spawn, keeping=self.keeping
             )
         for extension in self.extensions:

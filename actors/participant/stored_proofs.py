@@ -18,10 +18,10 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 from actors.unpacking import unpack_untrusted
+from checkpoint import mailbox
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 
 MAX_DECISION_BYTES = 16 << 20

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
 
+from blake3 import blake3
+
 from checkpoint.format.hashing import DIGEST_BYTES, digest
 from checkpoint.format.holdings import MAX_LAYERS
 from checkpoint.format.names import NAME_CHARACTERS
@@ -143,3 +145,8 @@ def _share(value: Any, where: str) -> float:
     if type(value) is not float or not 0 <= value <= 1:
         raise MalformedError(f"{where} has a share that is not from 0 to 1")
     return value
+
+
+def commitment(key: bytes) -> str:
+    """Return the hash by which an index names a key."""
+    return blake3(key, derive_key_context="tessera 3 key commitment").hexdigest()

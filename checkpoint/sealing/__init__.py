@@ -17,3 +17,10 @@ Each writer encrypts each layer of its part with a fresh AES-128-GCM key, in blo
 A resume learns from records in the store who has got which layers since its checkpoint. It forgets that if those
 records never reached the store, or were deleted, and it remembers only 1,500 keys.
 """
+
+HOOK_MODULES = (
+    "checkpoint.sealing.blocks",
+    "checkpoint.sealing.requests",
+    "checkpoint.sealing.sealed_writer",
+    "checkpoint.sealing.stored_keys",
+)

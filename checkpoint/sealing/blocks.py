@@ -12,6 +12,7 @@ from typing import BinaryIO
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from checkpoint.encryption import SealedBlocks
 from checkpoint.format.errors import DamagedError
 from checkpoint.format.seal import TAG_BYTES
 
@@ -63,7 +64,7 @@ class BlockEncryptor:
         self._blocks += 1
 
 
-class BlockDecryptor:
+class BlockDecryptor(SealedBlocks):
     """Decrypts neighbouring blocks of one file, straight to where their values are needed.
 
     Args:

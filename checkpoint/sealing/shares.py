@@ -13,19 +13,14 @@ from blake3 import blake3
 from Crypto.Protocol.SecretSharing import Shamir
 
 from checkpoint.format.errors import DamagedError, SealedError
+from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.names import CheckpointId
-from checkpoint.format.seal import SealedKey, SealTerms, key_name
+from checkpoint.format.seal import SealedKey, SealTerms, commitment, key_name
 from checkpoint.format.strict_json import encode
-from checkpoint.sealing.keys import PrivateKey, PublicKey
 
 KEY_BYTES = 16
 Shares = tuple[bytes, ...]
 """One trustee's, for each of the keys of a `KeySet` in order."""
-
-
-def commitment(key: bytes) -> str:
-    """Return the hash by which an index names a key."""
-    return blake3(key, derive_key_context="tessera 3 key commitment").hexdigest()
 
 
 def new_key(terms: SealTerms, id: CheckpointId, writer: str, layer: int) -> tuple[bytes, SealedKey]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -16,14 +17,16 @@ from rich.text import Text
 from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import SealTerms
 from checkpoint.kept import is_kept, missing_bytes
-from checkpoint.load import load_keys
-from checkpoint.sealing.mailbox import changed_files, run_folder
+from checkpoint.mailbox import changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.kept_stores import store_named
-from orchestrator.artifacts.seals.doubts import Doubt, Doubts
+from orchestrator.artifacts.seals.doubts import SEALED_STORE, Doubt, Doubts
 from orchestrator.config.job_files import UPLOAD_HINT, uploaded_path
+from sharding.extensions import Hook
 
 COLOURS = {
     CheckpointState.GOOD: "green",
@@ -33,6 +36,7 @@ COLOURS = {
     CheckpointState.UNSUPPORTED: "red",
 }
 UNFINISHED = "{} has no manifest. It is still being written, or its run ended before it was complete."
+_PRESENT_TERMS: Hook[Callable[[Store, Manifest], SealTerms]] = Hook("checkpoint", "stored_keys", "present_terms")
 
 
 def show_rights(url: str, *, as_json: bool, console: Console) -> int:
@@ -111,7 +115,7 @@ def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) 
         console.print(f"Newest usable checkpoint: {good.id.folder}, {check}.")
         if good.manifest is not None and (seal := good.manifest.seal) is not None:
             with contextlib.suppress(CheckpointError):  # its keys may have been dealt to other trustees since
-                seal = load_keys(Store.open(url), good.manifest).terms
+                seal = _PRESENT_TERMS.require(SEALED_STORE)(Store.open(url), good.manifest)
             console.print(f"It is sealed, and opens only with {seal.needed}.")
 
 

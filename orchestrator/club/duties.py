@@ -17,11 +17,11 @@ from actors.club.agreed_file import note_requested
 from actors.limits.config import LimitsConfig
 from actors.participant.storage.state_dir import NOTICE, mail_folder
 from actors.transport.security.identity import Identity
-from checkpoint.admissions import stored_applicants
+from checkpoint import mailbox
 from checkpoint.format.errors import StoreError
 from checkpoint.format.holdings import Holdings
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing import mailbox
+from checkpoint.sealing.admissions import stored_applicants
 from checkpoint.storage.bundles import Bundle, keep_only
 from checkpoint.storage.holding_marks import marked_holdings, stored_marks
 from checkpoint.storage.store import Store

@@ -11,7 +11,7 @@ from rich.console import Console
 from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE
 from actors.transport.security.credentials import RunCrypto
 from checkpoint.format.errors import StoreError
-from checkpoint.sealing.charter import Charter, machine_code
+from checkpoint.sealing.format.charter import Charter, machine_code
 from orchestrator.club.backup import remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder

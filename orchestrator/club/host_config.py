@@ -12,7 +12,7 @@ from typing import Any
 
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
 from actors.transport.connections.proxy import use_proxy
-from checkpoint.sealing.charter import Admission
+from checkpoint.sealing.format.charter import Admission
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
 from orchestrator.club.folder.remembered import RememberedHost

@@ -9,8 +9,8 @@ import contextlib
 from pathlib import Path
 
 from actors.participant.storage.state_dir import kept_stores, mail_folder
+from checkpoint import mailbox
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.places import find_checkpoint

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 
 from actors.participant.storage.state_dir import DECLARED_BOX
 from checkpoint.format.holdings import Holding
-from checkpoint.sealing.charter import logged_charters
+from checkpoint.sealing.format.charter import logged_charters
 from checkpoint.storage.store import Store
 from orchestrator.config.extension import RunKind
 from orchestrator.config.home_threads import with_most_cores

@@ -13,7 +13,7 @@ from actors.messaging.gossip_driver import read_saved
 from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Owner, chain_as_der
 from actors.transport.security.vouchers import Voucher
-from checkpoint.sealing import mailbox
+from checkpoint import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import checked_name

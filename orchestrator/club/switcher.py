@@ -19,7 +19,7 @@ from actors.participant.storage.state_dir import DECLARED_BOX
 from actors.transport.security.identity import Identity
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes

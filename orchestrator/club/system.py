@@ -17,7 +17,7 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.transport.connections.address import join_address, split_optional_port
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.formats.versions import DraftedRun
 from orchestrator.club.lobby_display import LobbyDisplay

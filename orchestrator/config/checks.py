@@ -19,8 +19,8 @@ from actors.transport.connections.proxy import check_setting
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
 from checkpoint.config import CheckpointConfig
+from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
-from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.block_checks import check_block
 from orchestrator.config.custom_codec import check_codec

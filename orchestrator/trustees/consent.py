@@ -16,14 +16,14 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
 from actors.participant.stored_proofs import PROOF
+from checkpoint import mailbox
 from checkpoint.format.errors import DamagedError, SealedError, StoreError
+from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import OWNER, SealTerms
 from checkpoint.format.strict_json import Fields, MalformedError
-from checkpoint.load import load_keys, load_named_manifest
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER
-from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint.load import load_named_manifest
+from checkpoint.sealing.format.charter import CHARTER
 from checkpoint.sealing.requests import (
     WRONG_SHARES,
     Answers,
@@ -33,6 +33,7 @@ from checkpoint.sealing.requests import (
     is_withdrawn,
     withdraw,
 )
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, own_key

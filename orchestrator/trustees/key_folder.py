@@ -13,12 +13,12 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import state_folder
 from actors.transport.security.identity import check_private
 from actors.transport.wire.errors import IdentityError
+from checkpoint import mailbox
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import Holding, Holdings
+from checkpoint.format.keys import SECRET_BYTES, PrivateKey
 from checkpoint.format.seal import KEY_NAME, OWNER, SealTerms
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import SECRET_BYTES, PrivateKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import absolute_path

@@ -8,7 +8,7 @@ from pathlib import Path
 from actors.participant.storage.state_dir import kept_stores
 from checkpoint.catalog import catalog
 from checkpoint.format.seal import OWNER
-from checkpoint.resealing import charters_after
+from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from orchestrator.trustees.key_folder import KEY_FILE, KeyFolder, folder_of, local_keys
 

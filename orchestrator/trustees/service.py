@@ -11,24 +11,25 @@ from typing import Protocol
 from actors.interface.seal_terms import share_limit
 from actors.participant.stored_proofs import unpacked
 from actors.steps.shared.stage_assignment import group_of, holdings_of
-from checkpoint.admissions import Admissions
+from checkpoint import mailbox
 from checkpoint.format.errors import DamagedError, NoCheckpointError, StoreError
 from checkpoint.format.holdings import Holdings
+from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.load import load_first_keys, load_keys, load_named_manifest
-from checkpoint.resealing import (
+from checkpoint.load import load_named_manifest
+from checkpoint.sealing.admissions import Admissions
+from checkpoint.sealing.format.charter import CHARTER, chain_rank
+from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
+from checkpoint.sealing.resealing import (
     chains_from,
     charters_after,
     present_keys,
     stored_dealings,
 )
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER, chain_rank
-from checkpoint.sealing.keys import PublicKey
-from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.shares import KeySet
+from checkpoint.sealing.stored_keys import load_first_keys, load_keys
 from checkpoint.storage.folder_watch import FolderWatch
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import FileInfo, Store

@@ -19,14 +19,14 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.roster import UNREADABLE
 from actors.steps.consensus.timeline import timeline_of
+from checkpoint import mailbox
 from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import DamagedError
+from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.resealing import charters_after
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import checked_name
 from checkpoint.storage.written_paths import UnusableFolderError

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from checkpoint.admissions import Admissions
 from checkpoint.config import CheckpointConfig
-from checkpoint.migrations.approvals import Approval
-from checkpoint.sealing.charter import machine_code
-from checkpoint.sealing.keys import PrivateKey
+from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.admissions import Admissions
+from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.migrations.approvals import Approval
 from checkpoint.storage.store import Store
 
 KEYS = {name: PrivateKey(name) for name in ("owner", "Ada", "Bo", "Cy", "Eve")}

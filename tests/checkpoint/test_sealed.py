@@ -9,18 +9,18 @@ from pathlib import Path
 import fsspec
 import pytest
 
+from checkpoint import mailbox
 from checkpoint.catalog import CheckpointState, inspect, newest_good
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.format.errors import DamagedError, IncompleteError, SealedError
+from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
-from checkpoint.load import load_keys
 from checkpoint.reader import open_checkpoint
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest
 from checkpoint.sealing.shares import KeySet
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from tests.checkpoint.faults.faulty import Fault, FaultyFileSystem, Stopped
 from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_restores, bits, inventory, save, values, write

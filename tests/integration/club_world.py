@@ -6,8 +6,9 @@ import math
 from contextlib import contextmanager
 
 from checkpoint.format.seal import key_name
-from checkpoint.load import load_keys, load_manifest
-from checkpoint.sealing.charter import machine_code
+from checkpoint.load import load_manifest
+from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.stored_keys import load_keys
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.operate import trustee_actions

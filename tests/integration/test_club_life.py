@@ -11,8 +11,8 @@ from actors.steps.consensus.committed_view import NO_VOTER, CommittedView
 from actors.steps.consensus.messages import Accept
 from actors.steps.shared.effects import Send
 from benchmarks import months
-from checkpoint.admissions import Admissions
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.admissions import Admissions
+from checkpoint.sealing.format.charter import machine_code
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.people.governance import Governance
 from tests.worlds.life.audit import check_versions, credit, play

@@ -13,11 +13,11 @@ import pytest
 
 from actors.steps.consensus.committed_view import founding_text
 from benchmarks import years
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_manifest
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, machine_code
+from checkpoint.sealing.format.charter import Charter, machine_code
 from checkpoint.storage.holding_marks import marks_of, write_marks
 from orchestrator.club.folder.club_folder import REBUILT, club_named
 from orchestrator.club.folder.host_record import Training

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.format.charter import machine_code
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.operate.host_tickets import revoke_in_club
 from orchestrator.club.people.governance import Governance

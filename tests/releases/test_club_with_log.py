@@ -11,8 +11,8 @@ from actors.keeping.choice import Disk, stage_copies
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
+from checkpoint import mailbox
 from checkpoint.format.seal import OWNER
-from checkpoint.sealing import mailbox
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.log.head import later_head, stored_head

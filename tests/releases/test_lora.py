@@ -11,7 +11,8 @@ from safetensors.numpy import load_file
 
 from actors.run_events.driver import SettingChanged
 from checkpoint.catalog import newest_good
-from checkpoint.load import load_keys, load_manifest
+from checkpoint.load import load_manifest
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.inference.gateway.keys import KeyFile, key_hash

@@ -8,7 +8,7 @@ from pydantic import TypeAdapter
 
 from actors.participant.stored_proofs import StoredProof
 from actors.transport.security.identity import Owner
-from checkpoint.sealing import mailbox
+from checkpoint import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.open_run.public_page.folder import PageFolder

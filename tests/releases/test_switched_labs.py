@@ -15,7 +15,8 @@ from actors.participant.storage.state_dir import KEPT, state_folder
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import OWNER
-from checkpoint.load import load_keys, load_manifest
+from checkpoint.load import load_manifest
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder

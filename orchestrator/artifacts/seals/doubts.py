@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 from functools import cached_property
 from typing import Protocol
 
+from checkpoint import mailbox
 from checkpoint.catalog import CatalogEntry, CheckpointState, newest_good
 from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from sharding.extensions import Hook
 

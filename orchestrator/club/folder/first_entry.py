@@ -15,11 +15,11 @@ from pathlib import Path
 from actors.participant.storage.state_dir import NOTICE
 from actors.participant.stored_proofs import StoredProof, view_prefix
 from actors.steps.shared.stage_assignment import group_of
-from checkpoint.admissions import Admissions, spans_of
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holdings
-from checkpoint.migrations.charters import signed_charters
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Seat, chain_rank, followed
+from checkpoint.sealing.admissions import Admissions, spans_of
+from checkpoint.sealing.format.charter import Seat, chain_rank, followed
+from checkpoint.sealing.migrations.charters import signed_charters
 from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.settings import as_noticed

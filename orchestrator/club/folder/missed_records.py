@@ -16,8 +16,8 @@ from actors.club.decision_archive import RECORDS, Page, pages_among, pages_of
 from actors.interface.tallies import Tally, TallyBook
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import UNREADABLE
+from checkpoint import mailbox
 from checkpoint.format.errors import StoreError
-from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.proofs.proven_run import DecisionChain, follow, proofs_of

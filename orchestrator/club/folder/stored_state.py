@@ -16,8 +16,8 @@ from actors.participant.storage.state_dir import KEPT, NOTICE
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.migrations.charters import signed_charters
-from checkpoint.sealing.charter import Charter, followed
+from checkpoint.sealing.format.charter import Charter, followed
+from checkpoint.sealing.migrations.charters import signed_charters
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store

@@ -14,8 +14,8 @@ from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
-from checkpoint.migrations.charters import signed_charters
-from checkpoint.sealing.charter import followed
+from checkpoint.sealing.format.charter import followed
+from checkpoint.sealing.migrations.charters import signed_charters
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice

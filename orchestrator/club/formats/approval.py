@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from checkpoint.sealing.charter import short_code
+from checkpoint.sealing.format.charter import short_code
 from orchestrator.club.formats.charters import founding_lines
 from orchestrator.club.formats.notice import OF_A_START, Notice
 from orchestrator.migrations.notices import has_code_of_charter

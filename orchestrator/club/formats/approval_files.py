@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.formats.approval import Terms, terms_of
 from orchestrator.club.formats.notice import Notice, stored_notice

@@ -1,4 +1,4 @@
-"""How a club's charter shapes its runs and its members' folders. `checkpoint/sealing/charter.py` says what it is."""
+"""How a club's charter shapes its runs and its members' folders. `checkpoint/sealing/format/charter.py` says what it is."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.succession import Succession
-from checkpoint.admissions import admitted_entries
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import key_name
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.admissions import admitted_entries
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.telemetry.incidents.incident import all_names
 from orchestrator.trustees.members import FURTHER_MACHINE
 

@@ -28,7 +28,7 @@ from actors.transport.security.identity import Owner, authority_id, is_signed
 from actors.transport.security.succession import Succession
 from checkpoint.format.hashing import digest
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import Charter, begins_with, is_chain
+from checkpoint.sealing.format.charter import Charter, begins_with, is_chain
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.s3 import S3Service
 from orchestrator.club.formats.charters import obeys

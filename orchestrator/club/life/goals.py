@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from actors.interface.serve_config import ServeConfig
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Phase, Version, VersionState, is_worse, version_of

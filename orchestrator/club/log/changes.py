@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 from blake3 import blake3
 from pydantic import Field, TypeAdapter
 
-from checkpoint.sealing.charter import Admission, Seat, Spans, short_code
+from checkpoint.sealing.format.charter import Admission, Seat, Spans, short_code
 from checkpoint.storage.bundles import Bundle
 from orchestrator.club.formats.labs import SignedCut
 from orchestrator.club.formats.notice import Ending

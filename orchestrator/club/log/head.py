@@ -22,9 +22,16 @@ from blake3 import blake3
 from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import REMOVED, removed_machines
+from checkpoint import mailbox
 from checkpoint.kept import WISHES
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, begins_with, charter_file, logged_charters, valid_signers, vote_text
+from checkpoint.sealing.format.charter import (
+    Charter,
+    begins_with,
+    charter_file,
+    logged_charters,
+    valid_signers,
+    vote_text,
+)
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import admit_seated

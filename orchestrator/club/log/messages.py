@@ -4,7 +4,7 @@
     e<entry>-promise-<hash>    a `Promise`
     e<entry>-vote-<hash>       a `Vote`
     e<entry>-head              the state after that entry, with its votes: see `head.py`
-    charter-<hash>             see `checkpoint/sealing/charter.py`
+    charter-<hash>             see `checkpoint/sealing/format/charter.py`
     e<entry>-ended-<hash>      a `Finished`
     e<entry>-stopped-<hash>    a `Stopped`
 
@@ -23,9 +23,9 @@ from blake3 import blake3
 from pydantic import Field, TypeAdapter
 
 from actors.transport.security.identity import Identity, is_signed
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import valid_signers, vote_text
-from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint import mailbox
+from checkpoint.format.keys import PrivateKey, PublicKey
+from checkpoint.sealing.format.charter import valid_signers, vote_text
 from checkpoint.storage.store import Store
 from orchestrator.club.log.changes import Entry, Intention, Signature
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.succession import Succession
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holdings
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Seat, machine_code
+from checkpoint.sealing.format.charter import Seat, machine_code
 from checkpoint.storage.store import Store
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.ballots import Look, Save, Voter, decision, of_voters

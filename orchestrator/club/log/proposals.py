@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.log import changes as log
 from orchestrator.trustees.members import FURTHER_MACHINE

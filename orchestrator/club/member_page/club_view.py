@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from actors.interface.status import MeshStatus, RunPhase
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.format.charter import machine_code
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.stored_state import RESTORED

@@ -12,8 +12,8 @@ from pydantic import TypeAdapter
 
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, authority_id, is_signed
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter
+from checkpoint import mailbox
+from checkpoint.sealing.format.charter import Charter
 from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import person_named

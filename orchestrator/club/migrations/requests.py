@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from checkpoint.admissions import Admissions
+from checkpoint import mailbox
 from checkpoint.config import CheckpointConfig
-from checkpoint.migrations.charters import signed_charters
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import machine_code
-from checkpoint.sealing.keys import PublicKey
+from checkpoint.format.keys import PublicKey
+from checkpoint.sealing.admissions import Admissions
+from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.migrations.charters import signed_charters
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import with_charter
 from orchestrator.club.log import changes as log

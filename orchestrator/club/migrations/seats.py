@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from checkpoint.admissions import Admissions
 from checkpoint.config import CheckpointConfig
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.admissions import Admissions
+from checkpoint.sealing.format.charter import Charter
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import with_charter
 from sharding.plan.layer_shares import LayerShares

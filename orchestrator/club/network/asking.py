@@ -17,7 +17,7 @@ from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context, peer_id_of
 from actors.transport.wire.errors import WireError
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.formats.notice import Correction, Notice
 from orchestrator.club.life.events import Answer
 from orchestrator.club.network.lobby import REFUSED

@@ -14,8 +14,8 @@ from actors.club.courier import PostOffice, visit
 from actors.keeping.listing import place_of
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.wire.errors import WireError
+from checkpoint import mailbox
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.club.network.asking import Network
 from orchestrator.run.doctor.greeting import Greeter

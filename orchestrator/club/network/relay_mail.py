@@ -22,8 +22,8 @@ from actors.nat.tunnel.held_mail import MAX_LETTER_BYTES
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity, is_signed
 from actors.unpacking import unpack_untrusted
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint import mailbox
+from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.moved_relay import present_relays

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from rich.console import Console
 
-from checkpoint.sealing.charter import Admission, Charter
+from checkpoint.sealing.format.charter import Admission, Charter
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant

@@ -17,10 +17,10 @@ from rich.console import Console
 
 from actors.inference.serving.grants import LARGEST_SHARE
 from actors.transport.security.credentials import RunCrypto
-from checkpoint.admissions import spans_of, stored_applicants
 from checkpoint.catalog import catalog
 from checkpoint.format.holdings import Holding
-from checkpoint.sealing.charter import Admission, Charter, Seat, machine_code
+from checkpoint.sealing.admissions import spans_of, stored_applicants
+from checkpoint.sealing.format.charter import Admission, Charter, Seat, machine_code
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals.sealed_run import chosen_threshold

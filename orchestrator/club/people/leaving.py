@@ -10,9 +10,10 @@ from actors.keeping.listing import HANDED_OVER, LEAVING
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId
-from checkpoint.load import load_keys, load_manifest
-from checkpoint.resealing import has_trustees_of
-from checkpoint.sealing.charter import Charter
+from checkpoint.load import load_manifest
+from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.resealing import has_trustees_of
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.start import end_command

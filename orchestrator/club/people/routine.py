@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from itertools import permutations
 
-from checkpoint.admissions import spans_of
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.admissions import spans_of
+from checkpoint.sealing.format.charter import machine_code
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder

@@ -13,12 +13,12 @@ from actors.interface.spec import STATES
 from actors.membership.view import Member
 from actors.nat.tunnel.relay_pass import RelayPass
 from actors.participant.storage.state_dir import KEPT
+from checkpoint import mailbox
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import ascii_name
 from checkpoint.kept import WISHES
-from checkpoint.load import load_keys
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder

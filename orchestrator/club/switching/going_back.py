@@ -13,8 +13,8 @@ from actors.steps.consensus.timeline import timeline_of
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
-from checkpoint.load import load_keys
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.log.run_rules import commit_of

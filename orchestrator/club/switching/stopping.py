@@ -12,7 +12,7 @@ import math
 from pathlib import Path
 
 from actors.participant.storage.state_dir import DECLARED_BOX, mail_folder
-from checkpoint.sealing import mailbox
+from checkpoint import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder

@@ -5,23 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
+from checkpoint import mailbox
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.load import load_first_keys, load_keys, load_manifest
-from checkpoint.resealing import (
+from checkpoint.load import load_manifest
+from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.requests import Answers, KeyRequest
+from checkpoint.sealing.resealing import (
     Dealing,
     has_trustees_of,
     opened_keys,
     post_dealing,
     post_opened,
 )
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter
-from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
+from checkpoint.sealing.stored_keys import load_first_keys, load_keys
 from checkpoint.storage.store import Store
 from orchestrator.trustees.service import DEALER
 

@@ -18,7 +18,7 @@ from actors.membership.view import Member
 from actors.transport.security.identity import Owner
 from checkpoint.catalog import catalog
 from checkpoint.format.names import ascii_name
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.folder.version_results import host_standing, is_last
 from orchestrator.club.formats.notice import Ending, Notice

@@ -10,10 +10,10 @@ from actors.inference.serving_setup import with_codec
 from actors.interface.serve_config import MAX_OTHERS
 from actors.membership.view import Member
 from actors.nat.tunnel.relay_pass import RelayPass
-from checkpoint.admissions import spans_of
 from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings
-from checkpoint.sealing.charter import Charter, Seat
+from checkpoint.sealing.admissions import spans_of
+from checkpoint.sealing.format.charter import Charter, Seat
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals.sealed_run import announce, invitation_entries
 from orchestrator.club.folder.host_record import Training

@@ -11,8 +11,8 @@ from rich.console import Console
 
 from actors.inference.serving.grants import LARGEST_SHARE, MAX_GRANT, Grant
 from actors.interface.tallies import MAX_ACCOUNT
-from checkpoint.load import load_keys
-from checkpoint.resealing import charters_after
+from checkpoint.sealing.resealing import charters_after
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.artifacts.saved.changed_settings import saved_settings

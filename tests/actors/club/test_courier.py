@@ -11,8 +11,8 @@ from actors.club.courier import MAIL, PostOffice, visit
 from actors.keeping.choice import Disk, past_mail
 from actors.keeping.listing import Blob
 from actors.transport.gossip.gossip_connection import MAX_FRAME
+from checkpoint import mailbox
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing import mailbox
 from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 

@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.state_dir import KEPT
-from checkpoint.sealing.mailbox import is_past, reached_entry
+from checkpoint.mailbox import is_past, reached_entry
 from checkpoint.storage.bundles import WISH
 from orchestrator.cli.main import main
 from orchestrator.club import host

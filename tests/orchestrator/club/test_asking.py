@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.life.events import Answer
 from orchestrator.club.network import asking
 from orchestrator.config.run_config import ConfigError

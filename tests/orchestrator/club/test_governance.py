@@ -13,14 +13,15 @@ from pydantic import TypeAdapter
 from actors.interface.serve_config import ServeConfig
 from actors.keeping.listing import HANDED_OVER, LEAVING
 from actors.transport.security.identity import Identity
-from checkpoint import resealing
-from checkpoint.admissions import Applicant
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
-from checkpoint.load import load_first_keys, load_keys, load_manifest
-from checkpoint.migrations.charters import CONSENT, stored_charters
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER, Charter, followed, machine_code
-from checkpoint.sealing.keys import PrivateKey
+from checkpoint.format.keys import PrivateKey
+from checkpoint.load import load_manifest
+from checkpoint.sealing import resealing
+from checkpoint.sealing.admissions import Applicant
+from checkpoint.sealing.format.charter import CHARTER, Charter, followed, machine_code
+from checkpoint.sealing.migrations.charters import CONSENT, stored_charters
+from checkpoint.sealing.stored_keys import load_first_keys, load_keys
 from checkpoint.storage.holding_marks import marks_of, write_marks
 from checkpoint.storage.store import Store
 from orchestrator.club import runner

@@ -19,9 +19,9 @@ from actors.transport.gossip import gossip_links
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.wire.errors import WireError
+from checkpoint import mailbox
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import wish_for
-from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training

@@ -9,7 +9,7 @@ import pytest
 
 from actors.membership.view import Member
 from checkpoint.format.names import CheckpointId
-from checkpoint.sealing.charter import Charter, Seat
+from checkpoint.sealing.format.charter import Charter, Seat
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Fallback, Notice
 from orchestrator.club.formats.versions import Phase, Version, VersionState

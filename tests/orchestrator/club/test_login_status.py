@@ -14,7 +14,7 @@ import pytest
 
 from actors.club.decision_archive import RECORDS
 from actors.interface.status import AwaitedStatus, RunPhase
-from checkpoint.sealing import mailbox
+from checkpoint import mailbox
 from orchestrator.club import job_end
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.progress_note import ProgressNotes

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpoint.sealing import mailbox
+from checkpoint import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import check_unchanged

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from actors.participant.stored_proofs import as_stored, post_views
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PrivateKey
+from checkpoint import mailbox
+from checkpoint.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.telemetry.ledger.ledger_file import Ledger
 from orchestrator.trustees import stored_runs

@@ -15,7 +15,7 @@ from functools import partial
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
 from checkpoint.load import load_manifest
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.format.charter import machine_code
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.formats.versions import Phase

@@ -10,14 +10,15 @@ from functools import partial
 
 from actors.inference.serving.events import Answered, Requested
 from actors.inference.serving.requests import Request
-from checkpoint.admissions import stored_applicants
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import missing_bytes
-from checkpoint.load import load_keys, load_manifest
-from checkpoint.resealing import has_trustees_of
-from checkpoint.sealing.charter import Charter, machine_code
+from checkpoint.load import load_manifest
+from checkpoint.sealing.admissions import stored_applicants
+from checkpoint.sealing.format.charter import Charter, machine_code
+from checkpoint.sealing.resealing import has_trustees_of
+from checkpoint.sealing.stored_keys import load_keys
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.folder.stored_state import is_unconfirmed

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from actors.interface.config import MeshConfig
 from actors.transport.security.identity import Identity
-from checkpoint.sealing.charter import Charter
+from checkpoint.sealing.format.charter import Charter
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.network.asking import Network, Result
 from orchestrator.club.network.lobby import LobbyPort

@@ -14,7 +14,7 @@ from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.catalog import inspect
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.load import load_keys
+from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.proofs import proven_run
 from orchestrator.artifacts.saved.best import best_checkpoint

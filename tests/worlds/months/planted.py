@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import cast
 from unittest.mock import patch
 
-from checkpoint.sealing.charter import Charter, Seat
+from checkpoint.sealing.format.charter import Charter, Seat
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log import ordering, rules
@@ -34,7 +34,7 @@ Function = Callable[..., object]
 FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     # A member that was away cannot fetch the decisions, or the changes of view, that it has missed.
     "lost-decisions": ("actors.club.decision_archive.DecisionArchive.decided", lambda *given: None),
-    "lost-views": ("actors.participant.sealed_store.post_views", lambda *given: None),
+    "lost-views": ("actors.sealing.sealed_store.post_views", lambda *given: None),
     # Checkpoints without a manifest are never deleted.
     "unfinished-checkpoints": ("actors.participant.checkpoints.remove_abandoned", lambda *given: []),
     # A checkpoint that could not be read is never tried again.
@@ -57,7 +57,7 @@ FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     # A checkpoint of which nobody has a good copy is never given up for an older one.
     "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
     # A change counts once one member has its approvals, so members who do not meet can complete rival ones.
-    "rival-changes": ("checkpoint.sealing.charter.Charter.quorum", cast(Function, property(lambda charter: 1))),
+    "rival-changes": ("checkpoint.sealing.format.charter.Charter.quorum", cast(Function, property(lambda charter: 1))),
     # Nothing records a removal, so the machine is a founder of the next run.
     "forgotten-removal": ((rules, rules._without), _only_loses_the_seat),
     # A successor cannot go on from the last run that the former host has signed.

@@ -10,7 +10,7 @@ from datetime import datetime
 import pytest
 
 from actors.transport.security.identity import Identity
-from checkpoint.sealing.charter import machine_code
+from checkpoint.sealing.format.charter import machine_code
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.versions import DraftedRun, Version
 from orchestrator.club.member_page.access import OWN_KEY, key_path, link_with_key

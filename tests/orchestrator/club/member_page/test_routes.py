@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
+from checkpoint import mailbox
 from checkpoint.load import load_manifest
-from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder

@@ -15,7 +15,7 @@ from lm_eval.tasks import TaskManager
 
 from actors.inference.serving.grants import ScoreRules
 from actors.inference.serving_setup import score_rules
-from checkpoint.load import load_keys
+from checkpoint.sealing.stored_keys import load_keys
 from orchestrator.artifacts.export import saved_model
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model

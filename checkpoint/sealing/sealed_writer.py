@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from checkpoint.encryption import Attempt
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import PartPlace, data_file
 from checkpoint.format.part_index import Entry, PartIndex
-from checkpoint.format.seal import TAG_BYTES, SealedKey, SealTerms
+from checkpoint.format.seal import TAG_BYTES, SealTerms
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import value_bytes
 from checkpoint.part_writer import PartWriter, WriteSizes
@@ -23,20 +24,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-@dataclass(frozen=True)
-class Attempt:
-    """One attempt to write a part. Each has other keys, and so its own file names."""
-
-    place: PartPlace
-    """The part, with the attempt in its writer's name."""
-    keys: dict[int, tuple[bytes, SealedKey]] = field(repr=False)
-    """Layer -> its key, plain and sealed."""
-
-    @classmethod
-    def begin(cls, place: PartPlace, terms: SealTerms, layers: Iterable[int] = ()) -> Attempt:
-        """Return a new attempt, with fresh keys for these layers."""
-        place = replace(place, writer=f"{place.writer[:55]}-{secrets.token_hex(4)}")
-        return cls(place, {layer: new_key(terms, place.id, place.writer, layer) for layer in layers})
+def begin_attempt(place: PartPlace, terms: SealTerms, layers: Iterable[int] = ()) -> Attempt:
+    """Return a new attempt, with fresh keys for these layers."""
+    place = replace(place, writer=f"{place.writer[:55]}-{secrets.token_hex(4)}")
+    return Attempt(place, {layer: new_key(terms, place.id, place.writer, layer) for layer in layers})
 
 
 class SealedPartWriter(PartWriter):
@@ -56,7 +47,7 @@ class SealedPartWriter(PartWriter):
         attempt: Attempt | None = None,
     ) -> None:
         sizes = sizes or WriteSizes()
-        attempt = attempt or Attempt.begin(place, terms)
+        attempt = attempt or begin_attempt(place, terms)
         super().__init__(store, attempt.place, replace(sizes, block_bytes=sizes.block_bytes + TAG_BYTES), first_file)
         self._terms = terms
         self._keys = dict(attempt.keys)

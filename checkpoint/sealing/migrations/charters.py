@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER, Charter, logged_charters
+from checkpoint import mailbox
+from checkpoint.sealing.format.charter import CHARTER, Charter, logged_charters
 from checkpoint.storage.store import Store
 
 _CHARTER = TypeAdapter(Charter)

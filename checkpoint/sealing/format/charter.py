@@ -21,10 +21,10 @@ from typing import Literal
 from blake3 import blake3
 from pydantic import TypeAdapter
 
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
+from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import MAX_TRUSTEES
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 
 CHARTER = "charter-"

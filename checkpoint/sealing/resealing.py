@@ -18,13 +18,13 @@ from functools import cached_property, lru_cache
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from checkpoint import mailbox
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import MAX_LAYERS
+from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import SealedKey, SealTerms
-from checkpoint.migrations.charters import stored_charters
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, branches, chain_rank
-from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.format.charter import Charter, branches, chain_rank
+from checkpoint.sealing.migrations.charters import stored_charters
 from checkpoint.sealing.shares import KeySet, StoredKey, sealed_key
 from checkpoint.storage.store import Store
 

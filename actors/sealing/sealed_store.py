@@ -28,16 +28,17 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared import effects, events
 from actors.steps.shared.checkpoint_rules import has_store, known_manifests
 from actors.steps.shared.step_state import StepContext
+from checkpoint import mailbox
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
+from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.kept import WISHES, data_files
-from checkpoint.load import load_first_keys, load_keys, load_named_manifest
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PrivateKey
+from checkpoint.load import load_named_manifest
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
+from checkpoint.sealing.stored_keys import load_first_keys, load_keys
 from checkpoint.storage.store import Store
 from sharding.extensions import Hook
 from sharding.plan.layer_shares import LayerShares
@@ -45,6 +46,7 @@ from sharding.plan.layer_shares import LayerShares
 POSTERS = 2
 """Members that store each proof. A gap in the changes of view would make all later decisions unprovable."""
 MAX_UNPOSTED = 256
+NEWEST_REQUEST = ""
 
 # Between two looks for answers; it grows with the wait.
 FIRST_POLL_S = 0.2
@@ -89,7 +91,7 @@ class SealedStore:
     """The wishes for the answers to this process's requests."""
     _answers: dict[str, Answers] = field(default_factory=dict)
     """The answers to the newest request, which new shards need not repeat. The key is the hash of a published one, else
-    empty."""
+    `NEWEST_REQUEST`."""
 
     # Proofs
 
@@ -301,7 +303,8 @@ class SealedStore:
         limit_s = self.spec.checkpoint.trustee_timeout_s
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
         wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
-        answers = self._answers.get(slot := manifest.digest * is_published)
+        request_key = manifest.digest if is_published else NEWEST_REQUEST
+        answers = self._answers.get(request_key)
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
         began = clock()
@@ -317,7 +320,7 @@ class SealedStore:
                 again_s = 2 * waited_s
             may_ask = context.proofs.newest.votes and context.setup.admits(context.me.peer_id, context.me.stage)
             if answers is None and may_ask and (first or context.view.member(context.me.peer_id)):
-                answers = self._answers[slot] = await self._ask(store, manifest, wanted)
+                answers = self._answers[request_key] = await self._ask(store, manifest, wanted)
             if answers is not None:
                 with contextlib.suppress(StoreError):  # the next look may reach it
                     await asyncio.to_thread(answers.collect, store)

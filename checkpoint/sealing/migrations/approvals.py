@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, replace
 
 from pydantic import TypeAdapter
 
+from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Spans
-from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint.format.keys import PrivateKey, PublicKey
+from checkpoint.sealing.format.charter import Spans
 from checkpoint.storage.store import Store
 
 APPROVAL = "approval-"

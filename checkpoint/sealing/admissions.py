@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 from pydantic import TypeAdapter
 
+from checkpoint import mailbox
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
-from checkpoint.migrations.approvals import SignedApprovals
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER, Charter, Seat, Spans, followed, logged_charters, machine_code
+from checkpoint.sealing.format.charter import CHARTER, Charter, Seat, Spans, followed, logged_charters, machine_code
+from checkpoint.sealing.migrations.approvals import SignedApprovals
 from checkpoint.storage.store import Store
 
 APPLICANT = "applicant-"
