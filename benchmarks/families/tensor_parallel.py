@@ -22,7 +22,7 @@ import transformers
 from rich import get_console
 from torch import Tensor
 
-from benchmarks.families.tiny_models import FAMILIES, auto_class, tiny_config
+from benchmarks.families.tiny_models import COMMON, FAMILIES, auto_class, tiny_config
 from benchmarks.local.processes import RankError, RankProcesses
 from sharding.config import ModelConfig
 from sharding.generation.generic_layers import BatchedModuleLayers, ModuleLayers, ModuleWeights
@@ -48,6 +48,8 @@ PROMPT = 8
 BOUNDS = {"loss": 1e-5, "gradient": 1e-4, "logits": 1e-4}
 """The loss is in nats. A gradient's error is relative to its largest value, and so is that of generation's logits."""
 WAIT = timedelta(minutes=2)
+LATENT = {"num_key_value_heads": COMMON["num_attention_heads"]}
+"""Latent attention has keys and values for each query head."""
 ROUNDING = 1e-7
 Results = tuple[Tensor, dict[str, Tensor], Tensor]
 """The loss of a microbatch, the whole gradients, and the logits of a text that is continued."""
@@ -208,7 +210,8 @@ def sweep(families: Sequence[str] = ()) -> Iterator[tuple[str, str, str]]:
     cases = {}
     for family in families or families_with_a_plan():
         try:
-            model = tiny_model(family)
+            is_latent = "kv_lora_rank" in transformers.CONFIG_MAPPING[family.partition("/")[0]].__dataclass_fields__
+            model = tiny_model(family, **(LATENT if is_latent else {}))
         except Exception as error:  # the common sizes do not fit every config
             yield family, "not on one rank either", first_line(error)
             continue
