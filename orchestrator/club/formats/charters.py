@@ -1,4 +1,4 @@
-"""How a club's charter shapes its runs and its members' folders. `checkpoint/sealing/format/charter.py` says what it is."""
+"""How a club's charter shapes its runs and its members' folders. `checkpoint.sealing` says what a charter is."""
 
 from __future__ import annotations
 

@@ -1,0 +1,104 @@
+"""What the core does when nothing fills its hooks. `tests/system/test_core_alone.py` really removes the folders."""
+
+import asyncio
+import io
+import subprocess
+import sys
+
+import pytest
+
+from actors.transport.relays import Relays
+from checkpoint.format.keys import PrivateKey
+from checkpoint.format.names import CheckpointId
+from checkpoint.format.seal import SealTerms
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.seals.sealed_run import with_trustees
+from orchestrator.config.loading import load
+from orchestrator.data.formats.formats import read_file
+from sharding.extensions import MissingExtensionError
+from tests.actors.transport.helpers import chat, close, pair
+from tests.checkpoint.support.small_checkpoint import assert_restores, save
+from tests.shape.extensions import is_within
+from tests.shape.modules import ROOT
+
+PLAIN_TRAINING = f"""
+import pathlib, sys
+sys.path.insert(0, {str(ROOT)!r})
+import tessera
+pathlib.Path("text.txt").write_text("".join(f"{{number}} is a number.\\n" for number in range(900)))
+tessera.testing.simulate({{
+    "model": {{"hidden_size": 16, "num_layers": 2, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 16}},
+    "layout": {{"stages": 2, "replicas": 1}},
+    "train": {{"steps": 2, "seq_len": 8, "num_microbatches": 2, "microbatch_size": 1}},
+    "data": {{"source": "text.txt", "tokenizer": "bytes", "cache": "cache"}},
+    "checkpoint": {{"url": "store"}},
+}})
+print(*sys.modules)
+"""
+UNUSED_BY_A_PLAIN_TRAINING = (
+    "actors.sealing",
+    "checkpoint.sealing",
+    "orchestrator.audit",
+    "orchestrator.lessons",
+    "orchestrator.readers",
+    "orchestrator.trustees",
+)
+
+
+@pytest.fixture
+def no_extensions(monkeypatch):
+    return lambda: monkeypatch.setattr("sharding.extensions._modules", lambda package, module: ())
+
+
+@pytest.mark.connected
+def test_peers_that_can_dial_each_other_need_no_relays(tmp_path, no_extensions):
+    async def run():
+        first, second = await pair(tmp_path)
+        assert type(first.transport.relayed) is Relays
+        await chat(first, second, "directly")
+        await close(first, second)
+
+    no_extensions()
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("book.pdf", b"%PDF-1.7\n"),
+        ("_chat.txt", b"[01.02.26, 10:00:07] Mira: Hello\n"),
+        ("chats.jsonl", b'{"chat_messages": [{"sender": "human", "text": "Hello"}]}\n'),
+    ],
+)
+def test_a_file_whose_reader_is_absent_is_not_learned_as_text(name, content, no_extensions):
+    no_extensions()
+    with pytest.raises(MissingExtensionError, match=f"{name}.* needs an extension"):
+        list(read_file(io.BytesIO(content), "text", name))
+
+
+def test_a_run_with_trustees_is_refused_and_a_plain_one_is_not(tmp_path, no_extensions):
+    plain = load(None, [f"checkpoint.url={tmp_path}"])
+    sealed = load(None, [f"checkpoint.url={tmp_path}", "checkpoint.trustees=[owner]"])
+    no_extensions()
+    assert not with_trustees(plain, None).checkpoint.is_sealed
+    with pytest.raises(MissingExtensionError, match=r"checkpoint\.trustees needs an extension"):
+        with_trustees(sealed, None)
+
+
+def test_a_sealed_part_is_never_written_plain(tmp_path, no_extensions):
+    key = str(PrivateKey("owner").public)
+    terms = SealTerms(key, "a-run", "a-run", (key,), 1, (0.1, 0.4, 0.4, 0.1), 0.5)
+    store = Store.open(str(tmp_path))
+    no_extensions()
+    with pytest.raises(MissingExtensionError, match="sealed checkpoint needs an extension"):
+        save(store, CheckpointId(0, 5), seal=terms)
+    assert not list(tmp_path.rglob("*.distcp"))
+    assert_restores(store, save(store, CheckpointId(0, 6)))
+
+
+@pytest.mark.slow
+def test_a_plain_training_that_saves_imports_none_of_them(tmp_path):
+    modules = subprocess.check_output([sys.executable, "-c", PLAIN_TRAINING], cwd=tmp_path, text=True).split()
+    assert list((tmp_path / "store").rglob("*.distcp"))
+    loaded = {name for name in modules if is_within(name, UNUSED_BY_A_PLAIN_TRAINING)}
+    assert loaded - {*UNUSED_BY_A_PLAIN_TRAINING} == set()
