@@ -32,11 +32,11 @@ AREAS = (
     Area("frames", (*_in("actors/transport/wire", "frame", "parser", "schema", "fields"),
                     *_in("actors/transport/links", "liveness", "outbox", "uplink_scheduler"),
                     *_in("actors/transport/connections", "handshake", "refusals", "peer_usage", "acceptor"),
-                    *_in("actors/transport", "security/vouchers", "relay/forwarding", "relay/request"))),
+                    *_in("actors", "transport/security/vouchers", "nat/relay/forwarding", "nat/relay/request"))),
     Area("codecs", ("sharding/codecs/*.py",)),
     Area("planning", ("orchestrator/planning/*.py",),
          _in("orchestrator/planning", "commands/*", "text/*", "machines/this_machine")),
-    Area("data", ("orchestrator/data/*.py",)),
+    Area("data", ("orchestrator/data/*.py", "orchestrator/lessons/*.py", "orchestrator/readers/*.py")),
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""
 
