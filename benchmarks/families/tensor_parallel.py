@@ -103,8 +103,8 @@ class _Rank:
 
     def errors(self, case: Case) -> dict[str, float]:
         with quietly():
-            found = _computed(case, TensorParallelGroup(self._rank, case.weights), _value)
-            return {} if self._rank else _errors(found, _computed(case, ALONE, _value))
+            found = _computed(case, TensorParallelGroup(self._rank, case.weights), seeded_value)
+            return {} if self._rank else _errors(found, _computed(case, ALONE, seeded_value))
 
 
 def _errors(found: Results, wanted: Results) -> dict[str, float]:
@@ -112,13 +112,14 @@ def _errors(found: Results, wanted: Results) -> dict[str, float]:
     errors = {}
     wanted_loss, wanted_gradients, wanted_logits = wanted
     floor = 1e-2 * max(float(gradient.abs().max()) for gradient in wanted_gradients.values())  # some are only noise
-    errors["loss"] = _error(loss, wanted_loss, 0.0) * float(wanted_loss)
-    errors["gradient"] = max(_error(gradients[name], whole, floor) for name, whole in wanted_gradients.items())
-    errors["logits"] = _error(logits, wanted_logits, 0.0)
+    errors["loss"] = relative_error(loss, wanted_loss, 0.0) * float(wanted_loss)
+    errors["gradient"] = max(relative_error(gradients[name], whole, floor) for name, whole in wanted_gradients.items())
+    errors["logits"] = relative_error(logits, wanted_logits, 0.0)
     return errors
 
 
-def _error(found: Tensor, wanted: Tensor, floor: float) -> float:
+def relative_error(found: Tensor, wanted: Tensor, floor: float) -> float:
+    """Return the largest difference, relative to the largest wanted value or to `floor`. NaN counts as infinite."""
     return float(((found - wanted).abs().max() / wanted.abs().max().clamp(min=floor)).nan_to_num(torch.inf))
 
 
@@ -163,15 +164,16 @@ def _outcome(case: Case, result: dict[str, float] | str) -> str:
         return "DIFFERENT"
 
     def rounded(name: str, shape: Sequence[int]) -> Tensor:
-        return _value(name, shape) * (1 + ROUNDING * _value(f"bias of {name}", shape).sign())
+        return seeded_value(name, shape) * (1 + ROUNDING * seeded_value(f"bias of {name}", shape).sign())
 
     with quietly():
-        control = _errors(_computed(case, ALONE, rounded), _computed(case, ALONE, _value))
+        control = _errors(_computed(case, ALONE, rounded), _computed(case, ALONE, seeded_value))
     is_noise = all(result[name] <= max(bound, 3 * control[name]) for name, bound in BOUNDS.items())
     return "as near as one rank is to itself" if is_noise else "DIFFERENT"
 
 
-def _value(name: str, shape: Sequence[int]) -> Tensor:
+def seeded_value(name: str, shape: Sequence[int]) -> Tensor:
+    """Return random values for a parameter, with which it matters. They depend only on its name."""
     generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
     return random_values(torch.empty(tuple(shape), device="meta"), name, generator)
 

@@ -61,10 +61,11 @@ def _serve(paths: SimpleQueue[str]) -> None:
     time.sleep(LIMIT_S)
 
 
-async def group_of(paths: Sequence[str], tensor_parallel: int = 1) -> RayShardGroup:
+async def group_of(paths: Sequence[str], tensor_parallel: int = 1, context_parallel: int = 1) -> RayShardGroup:
     """Return a group of the ranks that listen at these paths, without Ray's actors."""
     group = RayShardGroup.__new__(RayShardGroup)
-    group._local = LocalConfig(data_parallel=len(paths) // tensor_parallel, tensor_parallel=tensor_parallel)
+    data_parallel = len(paths) // tensor_parallel // context_parallel
+    group._local = LocalConfig(data_parallel, tensor_parallel, context_parallel=context_parallel)
     group._senders = range(0, len(paths), tensor_parallel)
     group._order = asyncio.Lock()
     group._actors = list(paths)

@@ -452,7 +452,7 @@ class StageEngine(Engine):
         if spec.local.compile == "auto" and self.device != "cuda":
             return None
         computed = replace(spec.model, dtype=self.computes_on.compute_type)
-        tokens = -(-spec.train.microbatch_size // spec.local.row_ranks) * spec.train.seq_len
+        tokens = spec.local.rank_tokens(spec.train.microbatch_size, spec.train.seq_len)
         shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
         shapes = replace(shapes, has_fp8_products=self.computes_on.has_fp8_products)
         fuse_update = self._updater.fuse if self.device == "cuda" else None

@@ -11,7 +11,7 @@ R those of all rows, L those of a document, Q the queries of a block, S the keys
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -38,11 +38,21 @@ _PREFIX = "divided_"
 _rows: ContextVar[tuple[TokenShare, TextLengths] | None] = ContextVar("divided_rows", default=None)
 
 
-def divide_attention(model: Any, *, has_length_switch: bool) -> None:
+def divide_attention(model: Any, layers: Sequence[nn.Module], *, has_length_switch: bool) -> None:
     """Let a model's passes inside of `divided_rows` have only some tokens of each row. Others stay as they are.
 
-    has_length_switch: whether its rotary frequencies depend on the length of a text.
+    Raises UnfitModelError.
+
+    Args:
+        model: that of a `Shell`.
+        layers: its real ones.
+        has_length_switch: whether its rotary frequencies depend on the length of a text.
     """
+    for module in (module for layer in layers for module in layer.modules()):
+        if has_length_switch and hasattr(module, "rope_type"):
+            raise UnfitModelError("its layers take the length of a text from their own tokens")
+        if counts_from_cache(module):
+            module.register_forward_pre_hook(_after_earlier_tokens, with_kwargs=True)
     transformers = library()
     usual = model.config.get_text_config()._attn_implementation
     transformers.AttentionInterface.register(_PREFIX + usual, partial(_attention, usual))
@@ -51,6 +61,31 @@ def divide_attention(model: Any, *, has_length_switch: bool) -> None:
     for module in model.modules() if has_length_switch else ():
         if hasattr(module, "rope_type"):
             vars(module)["forward"] = partial(_with_last_position, module.forward)
+
+
+def counts_from_cache(module: nn.Module) -> bool:
+    """Whether an attention module numbers its tokens from the length of its cache on, as for Llama 4's temperature."""
+    return bool(getattr(module, "attn_temperature_tuning", False))
+
+
+@dataclass(frozen=True)
+class _EarlierTokens:
+    """A cache that has only the length of what the earlier ranks have of a row."""
+
+    count: int
+
+    def get_seq_length(self, layer: int = 0) -> int:
+        return self.count
+
+    def update(self, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
+        return key, value
+
+
+def _after_earlier_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    if not isinstance(mask := kwargs.get("attention_mask"), RowMask):
+        return args, kwargs
+    name = "cache" if "cache" in kwargs else "past_key_values"
+    return args, kwargs | {name: _EarlierTokens(mask.share.own.start)}
 
 
 @contextmanager

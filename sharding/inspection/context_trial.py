@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -21,6 +22,7 @@ from torch.overrides import TorchFunctionMode
 
 from sharding.architecture import Architecture
 from sharding.config import ModelConfig
+from sharding.generic.context_attention import counts_from_cache
 from sharding.generic.library import quietly
 from sharding.inspection.comparison import is_near, value_in
 from sharding.inspection.description import Inspected
@@ -83,12 +85,16 @@ class _CountedTokens(TorchFunctionMode):
     def __init__(self, tokens: int) -> None:
         super().__init__()
         self._tokens = tokens
-        self.is_in_layer = False
+        self._is_watching = False
         self.is_found = False
+
+    def watch(self, is_watching: bool, *_: object) -> None:
+        """Begin or stop to look at calls. This is a hook of a module."""
+        self._is_watching = is_watching
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        self.is_found |= self.is_in_layer and func is torch.arange and len(result) == self._tokens
+        self.is_found |= self._is_watching and func is torch.arange and len(result) == self._tokens
         return result
 
 
@@ -141,9 +147,11 @@ def _keeps_tokens_apart(stage: StageModule, ids_BT: Tensor) -> bool:
     vectors: list[Tensor] = []
     with ExitStack() as stack, torch.enable_grad(), counted:
         stack.enter_context(stage.embedding.register_forward_hook(lambda _, __, y: vectors.append(y)))
-        for layer in stage.layers.values():
-            stack.enter_context(layer.register_forward_pre_hook(lambda *_: setattr(counted, "is_in_layer", True)))
-            stack.enter_context(layer.register_forward_hook(lambda *_: setattr(counted, "is_in_layer", False)))
+        watched = dict.fromkeys(stage.layers.values(), True)
+        watched |= dict.fromkeys(filter(counts_from_cache, stage.modules()), False)
+        for module, is_watched in watched.items():
+            stack.enter_context(module.register_forward_pre_hook(partial(counted.watch, is_watched)))
+            stack.enter_context(module.register_forward_hook(partial(counted.watch, not is_watched)))
         logits_BtV = stage(share.cut(ids_BT), context=PassContext().divided(share))
     (gradient_BtD,) = torch.autograd.grad(logits_BtV[:, -1].square().sum(), vectors)
     return not counted.is_found and not gradient_BtD[:, :-1].any()

@@ -82,7 +82,9 @@ class GenericStage(StageModule):
         whole = empty_model(architecture.config, self._dtype)
         self._shell = Shell(whole, architecture.layers_path, architecture.returns, device)
         if context_ranks.size > 1:
-            divide_attention(whole, has_length_switch=length_switch(architecture.config) is not None)
+            divide_attention(
+                whole, self._shell.layers, has_length_switch=length_switch(architecture.config) is not None
+            )
         with torch.device("meta"):
             rows = model.vocab_size
             width = architecture.first[0].shape[1]

@@ -38,7 +38,7 @@ def sending_ranks(local: LocalConfig, codec: CodecConfig, model: ModelConfig, st
     return range(0, local.world_size, local.tensor_parallel * local.context_parallel)
 
 
-def check_context_parallel(model: ModelConfig, ranks: int, seq_len: int = MAX_CONTEXT_RANKS) -> None:
+def check_context_parallel(model: ModelConfig, ranks: int) -> None:
     """Raise ValueError, with a sentence that says what to change, unless this many ranks can divide a row's tokens."""
     if ranks == 1:
         return
@@ -52,9 +52,8 @@ def check_context_parallel(model: ModelConfig, ranks: int, seq_len: int = MAX_CO
             f"the layers of transformers' {model.generic.class_name} need whole rows outside of its attention "
             f"interface, so context parallel ranks cannot divide them: {instead}"
         )
-    most = min(seq_len, MAX_CONTEXT_RANKS)
-    if ranks > most:
+    if ranks > MAX_CONTEXT_RANKS:
         raise ValueError(
-            f"{ranks} context parallel ranks cannot share a row of as few as {most} tokens: use "
-            f"context_parallel={most} or less."
+            f"{ranks} context parallel ranks cannot share a microbatch that is trimmed to {MAX_CONTEXT_RANKS} tokens: "
+            f"use context_parallel={MAX_CONTEXT_RANKS} or less."
         )

@@ -60,8 +60,8 @@ def assert_equal(found, expected):
 
 
 @contextlib.asynccontextmanager
-async def running(ranks, tensor_parallel=1, overlaps=True):
-    group = await group_of([listen(rank, overlaps=overlaps) for rank in ranks], tensor_parallel)
+async def running(ranks, tensor_parallel=1, overlaps=True, context_parallel=1):
+    group = await group_of([listen(rank, overlaps=overlaps) for rank in ranks], tensor_parallel, context_parallel)
     try:
         yield group
     finally:
@@ -251,5 +251,27 @@ def test_a_job_that_fails_leaves_the_next_one_its_own_memory():
                 await group.run(JOB, (memory.new(MIN_SHARED),))
             tensors = activation(memory, 2)
             assert_equal((await group.run(JOB, tensors)).tensors, computed(tensors))
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("width", [2, WIDTH], ids=["pickled", "shared"])
+def test_context_parallel_ranks_get_and_return_their_tokens_of_activations_but_whole_labels_and_columns(width):
+    class Doubling(Rank):
+        def run(self, job, tensors):
+            self.stashed.append(tensors)
+            return JobResult((2 * tensors[0], tensors[0][:, :, :1].astype(np.uint8), *tensors[1:]), 1.5, 0.0)
+
+    async def scene():
+        ranks = [Doubling() for _ in range(4)]
+        x = np.random.default_rng(0).integers(100, size=(3, 5, width)).astype(np.float32)
+        labels = np.arange(15, dtype=np.int32).reshape(3, 5)
+        columns = labels[:, :, None] + 7
+        async with running(ranks, context_parallel=2) as group:
+            result = await group.run(JOB, (x, labels, columns))
+        assert_equal(result.tensors, (2 * x, x[:, :, :1].astype(np.uint8), labels, columns))
+        assert result.loss == 1.5, "each rank reports the loss of its whole rows"
+        assert_equal(ranks[0].stashed[0], (x[:2, :3], labels[:2], columns[:2]))
+        assert_equal(ranks[3].stashed[0], (x[2:, 3:], labels[2:], columns[2:]))
 
     asyncio.run(scene())

@@ -44,9 +44,8 @@ def loss_error(model, place, **devices):
     engine = StageEngine(EngineSpec(model=model, optimizer=SGD, train=TRAIN, codec_steps=PLAN.steps, **where))
     with patch("sharding.plan.loss_chunks.FEW_LOGITS", 0):
         for step in range(4):
-            rows = np.split(RandomPairs().pairs(PLAN.pairs_of(PassId(step, 0))), local.data_parallel)[
-                engine.ranks.copies.rank
-            ]
+            samples = RandomPairs().pairs(PLAN.pairs_of(PassId(step, 0)))
+            rows = np.split(samples, local.data_parallel)[local.place_of(place.rank).rows]
             given = (step, 0), (plain_ids(rows[:, :-1]),), rows[:, 1:].copy()
             if step == 0:
                 engine.pairs.score(*given)
