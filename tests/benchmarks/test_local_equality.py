@@ -13,7 +13,7 @@ from benchmarks.local.cases import CASES, LR
 from benchmarks.local.equality import BOUNDS
 
 pytestmark = pytest.mark.slow
-KINDS = ["data/", "tensor/llama"]
+KINDS = ["data/", "tensor/", "expert/", "context/", "four/", "more/"]
 
 
 def errors_of(kind, folder):
