@@ -930,7 +930,9 @@ class StageEngine(Engine):
         evaluation = self.evaluation
         return evaluation if isinstance(evaluation, EvaluationWeights) else CheckpointState(self)
 
-    saved_name = staticmethod(saved_name)
+    def saved_name(self, tensor: str, saved: Collection[str]) -> str:
+        """Return what a tensor is called in a checkpoint that has these names."""
+        return saved_name(tensor, saved)
 
     @property
     def evaluation(self) -> EvaluationWeights | AveragedWeights | None:

@@ -37,8 +37,7 @@ class StateOwner(Protocol):
         """Has the `load_named_state` that takes the tensors of a checkpoint."""
         return self
 
-    @staticmethod
-    def saved_name(tensor: str, saved: Collection[str]) -> str:
+    def saved_name(self, tensor: str, saved: Collection[str]) -> str:
         """Return what a tensor is called in a checkpoint that has these names."""
         return tensor
 
