@@ -59,7 +59,7 @@ def with_installed_transformers(model: ModelConfig) -> ModelConfig:
     from sharding.inspection.inspection import checked_again
 
     checked = checked_again(model.generic, model.transformers_version)
-    model = replace(model, sublayers="", splits_tokens=None)
+    model = replace(model, sublayers=sublayers_setting(checked), splits_tokens=splits_tokens_setting(checked))
     return replace(model, architecture=checked.text(), transformers_version=installed_version())
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 import torch
@@ -12,6 +11,8 @@ import transformers
 from benchmarks.families.tensor_parallel import Case, compare, is_equal, sweep, tiny_model
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.preparation.pretrained_start import pinned
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.local_config import LocalConfig
 from sharding.model.stage import build_stage
@@ -122,10 +123,9 @@ def test_a_model_without_a_plan_is_refused():
 
 def test_a_model_that_was_stored_without_its_sublayers_can_be_split():
     write_model("gemma2")
-    config = start()
-    stored = replace(config, model=replace(config.model, sublayers=""))
-    assert config_hash(stored) == config_hash(config)
-    complete = ["model.pretrained_hash=0a"]  # as in a run that has begun, which reads no files
-    Path("stored.yaml").write_text(as_yaml(stored))
-    assert not load("stored.yaml", complete).model.sublayers
-    assert load("stored.yaml", [*complete, "local.tensor_parallel=2"]).model.sublayers == config.model.sublayers
+    config = pinned(start("data.tokenizer=bytes"))
+    stored = [shared_settings(as_yaml(config, for_sharing=True)) | {"model.sublayers": ""}]
+    assert not load(stored=stored).model.sublayers
+    split = load(None, ["local.tensor_parallel=2"], stored=stored)
+    assert split.model.sublayers == config.model.sublayers
+    assert config_hash(split) == config_hash(config)
