@@ -26,6 +26,10 @@ def results(tmp_path_factory):
     return {name: [torch.load(folder / name / file, weights_only=False) for file in files] for name in CASES}
 
 
+def bits_of(state):
+    return {name: values.numpy().tobytes() for name, values in state.items()}
+
+
 def is_close(found, wanted, tolerance):
     return (found - wanted).abs().max() <= tolerance * wanted.abs().max()
 
@@ -37,11 +41,22 @@ def test_hashes_gradients_losses_and_states_are_those_of_one_rank(name, results)
     assert split["hashes"] == alone["hashes"]
     assert is_close(split["gradients"][0], alone["gradients"][0], tolerance)
     assert split["losses"] == pytest.approx(alone["losses"], rel=tolerance)
+    assert split.get("validation") == pytest.approx(alone.get("validation"), rel=tolerance)
+    assert split.get("answer") == alone.get("answer")
     assert list(split["state"]) == list(alone["state"])
     for tensor, wanted in alone["state"].items():
+        if tensor.startswith("optimizer.custom"):  # it is packed with a text, and shows in the weights
+            continue
         # The outer momentum is a difference of weights, so it has their rounding errors.
         scale = alone["state"][tensor.replace("optimizer.outer_momentum.", "model.")].abs().max()
         assert (split["state"][tensor] - wanted).abs().max() <= tolerance * scale, tensor
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_ranks_save_their_parts_and_resume_from_the_state_of_one_rank(name, results):
+    alone, split = results[name]
+    for found, wanted in ((split["saved"], split["state"]), (split["resumed"], alone["state"])):
+        assert bits_of(found) == bits_of(wanted)
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -22,12 +22,17 @@ import torch.distributed as dist
 from benchmarks.families.equality import config_for
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.engine.process_group import import_deepspeed
+from sharding.generation.batch import Batch, NewSequence
+from sharding.generation.copies import CommitCopies
 from sharding.local_config import LocalConfig
+from sharding.parallel.slices import ParameterSlice
 from sharding.plan.named_sums import NO_SUMS, load_signs
 from sharding.plan.partition import partition
 from sharding.plan.tensor_split import proportional_ranges
 from sharding.sections import Sections
+from tests.effort import by_effort
 from tests.sharding.generic.models import write_model
+from tests.sharding.support.custom_optimizers import registered
 from tests.sharding.support.tensor_parallel_worker import finish
 
 ROWS = 5
@@ -52,10 +57,16 @@ class Case:
     tokens: int = 12
     """With one token a row, many experts and whole ranks get none."""
     tolerance: float = 1e-5
+    has_room: bool = True
+    """Without room, copies add the gradients of every microbatch."""
 
 
 CASES = {
     "seven experts": Case("qwen3_moe", TWO, SEVEN, ("model.expert_balance=0.1", "optimizer.ema=0.9")),
+    "custom optimizer": Case("qwen3_moe", TWO, SEVEN, ("optimizer.name=counting",)),
+    "tensor parallel, biases": Case("gpt_oss", TWO | {"tensor_parallel": 2} | RECOMPUTED, {"num_local_experts": 3}),
+    "tensor parallel, quantised": Case("qwen3_moe", TWO | {"tensor_parallel": 2}, SEVEN, (*LORA, "model.frozen=int8")),
+    "context parallel, in buckets": Case("qwen3_moe", TWO | {"context_parallel": 2}, SEVEN, tokens=3, has_room=False),
     "a bias that balances, and a stage without experts": Case(
         "deepseek_v3", TWO, {"n_routed_experts": 7}, ("layout.stages=3", "train.schedule=zero-bubble")
     ),
@@ -75,7 +86,7 @@ CASES = {
         f"data parallel, ZeRO {zero}": Case(
             "qwen3_moe", TWO | {"data_parallel": 2, "zero_stage": zero}, SEVEN | {"num_experts_per_tok": 1}, tokens=1
         )
-        for zero in range(4)
+        for zero in by_effort(quick=(0, 3), usual=(0, 3), long=range(4))
     },
     "data parallel, ZeRO 3, frozen": Case(
         "qwen3_moe", TWO | RECOMPUTED | {"data_parallel": 2, "zero_stage": 3}, SEVEN, LORA, tokens=1
@@ -118,17 +129,66 @@ def passes(engines, step, tokens):
             gradient = engine.backward((step, index), gradient)
         sums = [total + engine.take_sums() for total, engine in zip(sums, engines, strict=True)]
     losses, of_ranks = zip(*over_ranks((loss, sums))[:: spec.local.tensor_parallel], strict=True)
-    return sum(losses), [sum(of_stage, NO_SUMS) for of_stage in zip(*of_ranks, strict=True)]
+    return sum(losses) / spec.local.context_parallel, [
+        sum(of_stage, NO_SUMS) for of_stage in zip(*of_ranks, strict=True)
+    ]
 
 
 def gradient_of(engines):
     return torch.from_numpy(np.concatenate([part for one in engines for part in over_ranks(one.export_gradient())]))
 
 
-def train(config, tokens, rank, rendezvous):
+class SavedTensors:
+    """A state of whole tensors, as `OwnState.load` reads it, and the ranks' agreement."""
+
+    def __init__(self, tensors):
+        self.names = tensors.keys
+        self._tensors = tensors
+
+    def read(self, wanted):
+        for part in wanted:
+            yield part, ParameterSlice(part.shape, part.offsets, part.sizes).of(self._tensors[part.name])
+
+    def agree(self, work, decide):
+        return decide(over_ranks(work()))
+
+
+def saved_by_ranks(engine):
+    """Return the state, put together from what each rank saves."""
+    tensors = {whole.name: torch.full(whole.shape, torch.nan) for whole in engine.state_inventory(moments=True)}
+    for own in over_ranks(engine.own_state.copy(0, set(tensors))):
+        for part, values in own:
+            ParameterSlice(part.shape, part.offsets, part.sizes).of(tensors[part.name]).copy_(values)
+    return tensors
+
+
+def state_of(engines):
+    return {whole.name: values.clone() for engine in engines for whole, values in engine.named_state(moments=True)}
+
+
+def validation_loss(engine, tokens):
+    local = engine.spec.local
+    rows = proportional_ranges(ROWS, (1.0,) * local.row_ranks)[local.place_of(engine.spec.rank).rows]
+    sample = SAMPLES[0, 0, rows.start : rows.stop]
+    loss = engine.evaluate(sample[:, :tokens].copy(), sample[:, 1 : tokens + 1].copy())
+    return sum(over_ranks(loss * len(rows) / ROWS)) * local.row_ranks / local.world_size
+
+
+def next_token(engine):
+    """Return what the training ranks answer to a prompt."""
+    copies = CommitCopies(engine, {})
+    copies.keep([0])
+    prompt = SAMPLES[0, 0, 0].astype(np.int32)
+    opened = (NewSequence(0, len(prompt), len(prompt) + 1),)
+    return copies.generate(Batch(opened=opened, pieces=((0, len(prompt)),), ids=prompt)).tolist()
+
+
+def train(config, case, rank, rendezvous, state_of_one_rank):
+    tokens = case.tokens
     stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
-    specs = [EngineSpec(**Sections.taken_from(config), stage=one, rank=rank, rendezvous=rendezvous) for one in stages]
-    engines = list(map(StageEngine, specs))
+    place = {"rank": rank, "rendezvous": rendezvous, "memory_share": float(case.has_room)}
+    engines = [StageEngine(EngineSpec(**Sections.taken_from(config), stage=stage, **place)) for stage in stages]
+    assert case.has_room or config.local.copies == 1 or not engines[0].sums.is_whole
     found = {"hashes": [engine.parameter_hash() for engine in engines], "losses": [], "sums": [], "gradients": []}
     for _ in range(2):
         passes(engines, 0, tokens)
@@ -147,7 +207,16 @@ def train(config, tokens, rank, rendezvous):
                 engine.apply(None, 1.0, step)
             if config.model.balanced_layers and config.model.generic.has_balancing_bias:
                 engine.move_biases(load_signs(of_stage), 1)
-    found["state"] = {whole.name: values.clone() for engine in engines for whole, values in engine.named_state()}
+    found["state"] = state_of(engines)
+    if len(engines) == 1:
+        found["validation"] = validation_loss(engines[0], tokens)
+        found["answer"] = next_token(engines[0])
+    if state_of_one_rank is not None:
+        found["saved"] = {name: values for engine in engines for name, values in saved_by_ranks(engine).items()}
+        saved = SavedTensors(state_of_one_rank)
+        for engine in engines:
+            engine.own_state.load(lambda: saved, saved, moments=True)
+        found["resumed"] = state_of(engines)
     held = [(name, slice_) for engine in engines for name, slice_ in engine._slices.items() if ".experts." in name]
     found["held"] = over_ranks(sum(math.prod(slice_.sizes) for name, slice_ in held if name.endswith(".weight")))
     return found
@@ -159,7 +228,8 @@ def run_rank(configs, rank, size, folder):
             config = replace(config, local=LocalConfig(device="cpu", dtype=config.local.dtype))
         if config.local.world_size == size:
             print(name, size, rank, file=sys.stderr, flush=True)  # noqa: T201 - it names the case that fails
-            found = train(config, CASES[name].tokens, rank, str(folder / f"meeting {size}"))
+            state = torch.load(folder / name / "alone.pt", weights_only=False)["state"] if size > 1 else None
+            found = train(config, CASES[name], rank, str(folder / f"meeting {size}"), state)
             if rank == 0:
                 torch.save(found, folder / name / ("alone.pt" if size == 1 else "split.pt"))
     dist.barrier()
@@ -184,4 +254,5 @@ def main(folder, wanted):
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    with registered(Path(sys.argv[1], "parts")):
+        main(Path(sys.argv[1]), sys.argv[2:])
