@@ -14,9 +14,11 @@ from benchmarks.families.equality import STEPS, config_for
 from sharding.accelerators import CPU
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generic.experts import is_fused
-from sharding.model.stage import whole_model
+from sharding.model.stage import build_stage, whole_model
 from sharding.parallel import grouped_linear
+from sharding.parallel.group import RankGroup
 from sharding.plan.partition import whole_stage
+from sharding.pretrained.weights import PretrainedWeights
 from sharding.sections import Sections
 from sharding.train_config import ScheduleName
 from tests.sharding.generic.models import model_of, write_model
@@ -99,6 +101,16 @@ def test_the_engine_sums_the_gradients_of_torch_and_counts_a_repeated_microbatch
     wanted = torch.autograd.grad(loss, list(whole.parameters()), materialize_grads=True)
     assert any(one.ndim == 2 and not one.any() for one in wanted), "some expert has no token"
     torch.testing.assert_close(torch.from_numpy(first), torch.cat([one.flatten() for one in wanted]))
+
+
+@pytest.mark.parametrize("settings", [{}, {"lora_rank": 4, "frozen": "int8"}], ids=["trained", "frozen"])
+def test_an_expert_parallel_rank_reads_only_its_own_experts(settings, monkeypatch):
+    model = model_of(write_model("qwen3_moe"), **settings)
+    read = []
+    usual = PretrainedWeights.stored
+    monkeypatch.setattr(PretrainedWeights, "stored", lambda *given: read.append(given[1]) or usual(*given))
+    build_stage(model, whole_stage(model), 0, expert_ranks=RankGroup(1, (1.0, 1.0)))
+    assert {name.split(".")[-2] for name in read if ".experts." in name} == {"2", "3"}
 
 
 def test_weights_are_stacked_without_a_copy_only_if_they_lie_in_a_row():
