@@ -41,8 +41,9 @@ def test_hashes_gradients_losses_and_states_are_those_of_one_rank(name, results)
     assert split["hashes"] == alone["hashes"]
     assert is_close(split["gradients"][0], alone["gradients"][0], tolerance)
     assert split["losses"] == pytest.approx(alone["losses"], rel=tolerance)
-    assert split.get("validation") == pytest.approx(alone.get("validation"), rel=tolerance)
-    assert split.get("answer") == alone.get("answer")
+    if "validation" in alone:  # only a single stage has these
+        assert split["validation"] == pytest.approx(alone["validation"], rel=tolerance)
+        assert split["answer"] == alone["answer"]
     assert list(split["state"]) == list(alone["state"])
     for tensor, wanted in alone["state"].items():
         if tensor.startswith("optimizer.custom"):  # it is packed with a text, and shows in the weights
