@@ -184,7 +184,8 @@ def _whole_gradients(stage: StageModule, group: TensorParallelGroup) -> dict[str
     trained = {name: parameter for name, parameter in stage.named_parameters() if parameter.requires_grad}
     sizes = [torch.Size(slices[name].shape).numel() for name in trained]
     total = torch.zeros(sum(sizes))
-    gradients = {name: part.view(slices[name].shape) for name, part in zip(trained, total.split(sizes), strict=True)}
+    parts = zip(trained, torch.split(total, sizes), strict=True)
+    gradients = {name: part.view(slices[name].shape) for name, part in parts}
     for name, parameter in trained.items():
         if parameter.grad is not None and (slices[name].partial_gradient or group.rank == 0):
             slices[name].of(gradients[name]).copy_(parameter.grad)
