@@ -137,8 +137,8 @@ def _read(descriptor: int, place: SharedRows) -> Array:
     rows, all_tokens, width = place.shape
     token_bytes = place.nbytes // (rows * all_tokens)
     data = np.empty((rows, len(place.tokens) * token_bytes), np.uint8)
-    for row, own in enumerate(data):
-        _fill(own, descriptor, place.offset + (row * all_tokens + place.tokens.start) * token_bytes)
+    for row in range(rows):
+        _fill(data[row], descriptor, place.offset + (row * all_tokens + place.tokens.start) * token_bytes)
     return data.view(place.dtype).reshape(rows, len(place.tokens), width)
 
 

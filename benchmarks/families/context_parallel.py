@@ -89,7 +89,7 @@ def _computed(model: ModelConfig, group: RankGroup) -> list[Tensor]:
     total = torch.cat([gradient.flatten() for gradient in gradients])
     if group.size > 1:
         dist.all_reduce(total)
-    return [loss.detach(), *total.split([parameter.numel() for parameter in trained])]
+    return [loss.detach(), *torch.split(total, [parameter.numel() for parameter in trained])]
 
 
 def outcome(ranks: RankProcesses, family: str, **changes: Any) -> tuple[str, object]:

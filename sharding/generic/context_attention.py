@@ -55,7 +55,8 @@ def divide_attention(model: Any, layers: Sequence[nn.Module], *, has_length_swit
             module.register_forward_pre_hook(_after_earlier_tokens, with_kwargs=True)
     transformers = library()
     usual = model.config.get_text_config()._attn_implementation
-    transformers.AttentionInterface.register(_PREFIX + usual, partial(_attention, usual))
+    fused = None if usual == "eager" else transformers.AttentionInterface()[usual]
+    transformers.AttentionInterface.register(_PREFIX + usual, partial(_attention, fused))
     transformers.AttentionMaskInterface.register(_PREFIX + usual, partial(_mask, usual))
     model.config._attn_implementation = _PREFIX + usual
     for module in model.modules() if has_length_switch else ():
@@ -150,18 +151,16 @@ def _mask(usual: str, **request: Any) -> Any:
 
 
 def _attention(
-    usual: str, module: Any, query: Tensor, key: Tensor, value: Tensor, attention_mask: Any, *args: Any, **kwargs: Any
+    fused: Any, module: Any, query: Tensor, key: Tensor, value: Tensor, attention_mask: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Return the output [B, t, heads, H], and no weights. transformers passes some of the arguments by name."""
-    if usual == "eager":  # each family has its own, which may add sinks or cap the scores
-        kernel = sys.modules[type(module).__module__].eager_attention_forward
-    else:
-        kernel = library().AttentionInterface()[usual]
+    # Without a fused kernel, each family has a function of its own, which may add sinks or cap the scores.
+    kernel = fused or sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(attention_mask, RowMask):
         if _rows.get() is not None:
             raise UnfitModelError("its attention does not get the masks of transformers")
         return kernel(module, query, key, value, attention_mask, *args, **kwargs)
-    attend = _WholeRows(kernel, usual == "sdpa", module, attention_mask, args, kwargs)
+    attend = _WholeRows(kernel, fused is not None, module, attention_mask, args, kwargs)
     if kwargs.get("dropout") and attention_mask.share.group.rank >= query.shape[1]:
         torch.rand(1)  # a rank without heads has to draw, too, since draws are numbered
     exchanged = attention_mask.share.attend
@@ -204,7 +203,8 @@ class _WholeRows:
         lengths = [length for row in self.mask.lengths for length in row]
         in_one_row = [x.transpose(1, 2).flatten(0, 1)[None] for x in (q_BnTH, k_BkTH, v_BkTH)]
         if self._is_causal(max(lengths)) and self._takes_variable_lengths(q_BnTH, k_BkTH, v_BkTH):
-            y_1RnH = flash_documents(*in_one_row, lengths, self.kwargs.get("scaling"))
+            q_1RnH, k_1RkH, v_1RkH = in_one_row
+            y_1RnH = flash_documents(q_1RnH, k_1RkH, v_1RkH, lengths, self.kwargs.get("scaling"))
         else:
             documents = zip(*(torch.split(x, lengths, 1) for x in in_one_row), strict=True)
             outputs = [self._document(module, *(x.transpose(1, 2) for x in document)) for document in documents]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -53,8 +53,9 @@ class TokenShare:
 
     def cut[Rows](self, x_BT: Rows) -> Rows:
         """Return a view of this rank's tokens of a tensor or an array; None for None."""
-        whole: Any = x_BT
-        own: Rows = whole if whole is None else whole[:, self.own.start : self.own.stop]
+        if x_BT is None:
+            return x_BT
+        own: Rows = cast(Any, x_BT)[:, self.own.start : self.own.stop]
         return own
 
     def scatter(self, x_BTD: Tensor) -> Tensor:
