@@ -78,7 +78,8 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
     """Take the place of the module's `forward`: return the weighted sum of each token's experts, [N, D]."""
     placement: ExpertPlacement | None = vars(module).get("placement")
     if placement is not None and torch.compiler.is_compiling():  # the sizes follow the routing, so no graph would last
-        return cast("Tensor", torch.compiler.disable(experts_forward)(module, hidden_states, *routing, **named))
+        uncompiled = torch.compiler.disable(experts_forward)  # type: ignore[no-untyped-call]
+        return cast("Tensor", uncompiled(module, hidden_states, *routing, **named))
     if _takes_sorted_rows(module):
         return _of_sorted_rows(module, hidden_states, placement)
     chosen_NK, weights_NK = sorted((*routing, *named.values()), key=torch.is_floating_point)
