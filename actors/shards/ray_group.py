@@ -46,10 +46,11 @@ from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParamet
 from actors.steps.shared.endpoints import Endpoint, Handle, has_handle
 from actors.steps.shared.events import GradientExported
 from actors.steps.shared.shard_jobs import Job, NotFinite
+from sharding.codecs.by_token import sending_ranks
 from sharding.plan.named_sums import NO_SUMS
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
-from sharding.plan.token_split import even_ranges, sending_ranks
+from sharding.plan.token_split import even_ranges
 
 log = logging.getLogger("tessera.shards")
 DEATH_NOTICE_S = 2.0

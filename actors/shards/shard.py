@@ -40,6 +40,7 @@ from actors.steps.shared.arrays import sum_of_squares as _sum_of_squares
 from actors.steps.shared.effects import ExportGradient
 from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
+from sharding.codecs.by_token import sending_ranks
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.engine.interface import Engine
@@ -48,7 +49,6 @@ from sharding.plan.named_sums import LoadSigns, NamedSums
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
-from sharding.plan.token_split import sending_ranks
 
 if TYPE_CHECKING:
     from actors.shards.direct.rank import DirectRank

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.boundary import Boundary, build_boundary
+from sharding.codecs.by_token import travels_by_token
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.learning_steps import EXACT
@@ -29,7 +30,6 @@ from sharding.engine.host_copies import moved
 from sharding.engine.named_state import SliceAddress, StateSlice
 from sharding.parallel.slices import ParameterSlice, whole_tensor
 from sharding.plan.partition import StageSpec
-from sharding.plan.token_split import travels_by_token
 
 UNNOTICED = 2.0**-80
 """The sums are multiplied by this in the flat gradient, so that they do not change its norm."""

@@ -21,7 +21,6 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.generic.attention import keep_attention_fused
 from sharding.generic.cache import InputCache, StageCache
-from sharding.generic.context_attention import divide_attention, divided_rows
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
@@ -29,6 +28,7 @@ from sharding.generic.tensor_parallel import connect_ranks, gradient_shares, sli
 from sharding.generic.version import requirement
 from sharding.length_switch import length_switch
 from sharding.model.balance import ExpertBalance
+from sharding.model.context_attention import divide_attention, divided_rows
 from sharding.model.custom_loss import Chunk, MicrobatchLoss
 from sharding.model.generic_norms import fuse_norms
 from sharding.model.head import Head, Objective
