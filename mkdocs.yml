@@ -81,6 +81,7 @@ nav:
       - Slurm: howto/slurm.md
       - Ray Data and Ray Tune: howto/ray_libraries.md
       - GPUs and memory: howto/devices.md
+      - Several GPUs, and FP8: howto/splits.md
       - Something is wrong: howto/troubleshooting.md
   - Across labs:
       - Start here: across_labs.md
@@ -141,6 +142,7 @@ nav:
           - Nodes that come and go: project/benchmarks/studies/nodes.md
           - Tensors inside a cluster: project/benchmarks/studies/cluster.md
           - One GPU: project/benchmarks/studies/gpu.md
+          - Several GPUs of a node: project/benchmarks/studies/local.md
           - Plans: project/benchmarks/studies/plans.md
           - Open runs: project/benchmarks/studies/open_runs.md
           - Learning over slow links: project/benchmarks/studies/slow_links.md

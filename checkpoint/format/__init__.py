@@ -1,5 +1,13 @@
 """The files of a checkpoint: names, indexes, receipts, the manifest.
 
+    runs/<run>.json                       the claim
+    tokenizer.json, tokenizer_config.json, tokenizer-<hash>.model
+    t0000-c0000000120/                    timeline 0, commit 120
+        manifest.json
+        stage-0002/.metadata              for torch.distributed.checkpoint
+        stage-0002/p0001-<writer>.index.json
+        stage-0002/p0001-<writer>-00000.distcp
+
 - Parts divide a stage at multiples of 1/n of its bytes, rounded up to a row. File names contain the writer, so two
   writers of one part need not produce equal bytes.
 - Data files have about 16 MiB, so each is written and retried whole. An entry is a slice of at most 4 MiB, as written
