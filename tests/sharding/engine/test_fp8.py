@@ -153,7 +153,13 @@ def test_a_shard_tries_the_compiled_cast_and_uses_it(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("settings", "products"), [((), 3), (LORA, 2), ((*LORA, "model.frozen=int8"), 2), (("local.compile=true",), 3)]
+    ("settings", "products"),
+    [
+        ((), 3),
+        (LORA, 2),
+        ((*LORA, "model.frozen=int8"), 2),
+        pytest.param(("local.compile=true",), 3, marks=pytest.mark.large),
+    ],
 )
 def test_a_mixture_of_transformers_has_only_its_attention_in_fp8(settings, products, monkeypatch):
     monkeypatch.setattr(fusions, "_compiled", lambda formula, backend: formula)
