@@ -21,8 +21,8 @@ from sharding.codecs.base import Codec
 from sharding.codecs.boundary import Boundary
 from sharding.codecs.dense import DenseCodec
 from sharding.codecs.formats import DenseFormat, TransformFormat, token_dtype
-from sharding.codecs.transform import TransformCodec
 from sharding.codecs.whole_model import Crossing
+from sharding.compression.transform import TransformCodec
 from sharding.config import ModelConfig
 from sharding.model.blocks import Block
 from sharding.model.interface import StageModule

@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
-from sharding.codecs.all_channels import AllChannelsCodec
 from sharding.codecs.base import Arrays, Codec, Known
-from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.custom import CustomCodec
 from sharding.codecs.dense import DenseCodec
 from sharding.codecs.formats import (
-    AllChannelsFormat,
     CustomFormat,
     DenseFormat,
     Direction,
-    QuantizedFormat,
-    TransformFormat,
     message_format,
 )
-from sharding.codecs.learning_steps import EXACT, predicts_gradients
+from sharding.codecs.learning import LearnedCalibration, LearningCodec
+from sharding.codecs.learning_steps import EXACT
 from sharding.codecs.preparation import codec_for, is_calibrated
-from sharding.codecs.quantized import QuantizedCodec
-from sharding.codecs.transform import TransformCodec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.extensions import Hook
 from sharding.plan.codec_steps import Coding
+
+COMPRESSES = "A codec.name that compresses"
+_NEW_CALIBRATION: Hook[Callable[[ModelConfig], LearnedCalibration]] = Hook("sharding", "codec_hooks", "new_calibration")
+_BUILD_CODEC: Hook[Callable[..., Codec]] = Hook("sharding", "codec_hooks", "build_codec")
 
 
 @dataclass(frozen=True)
@@ -39,20 +39,26 @@ class Boundary:
     """The codec of activations."""
     backward: Codec
     """The codec of the activations' gradients."""
-    calibration: Calibration | None = None
+    calibration: LearnedCalibration | None = None
     """The calibration of `transform` above 4x for pretrained weights."""
-    others: Mapping[Coding, Boundary] = field(default_factory=dict, compare=False)
-    """The boundary for each other coding, used while a run calibrates or checks its codecs."""
+    build_other: Callable[[Coding], Boundary] | None = field(default=None, compare=False)
+    """Builds the boundary for another coding. Only a run that calibrates or checks its codecs needs one."""
+    _others: dict[Coding, Boundary] = field(default_factory=dict, compare=False)
 
     def using(self, coding: Coding) -> Boundary:
         """Return the codecs for a microbatch that travels in this way."""
-        return self if coding is Coding.CODEC else self.others[coding]
+        if coding is Coding.CODEC:
+            return self
+        if coding not in self._others:
+            assert self.build_other is not None
+            self._others[coding] = self.build_other(coding)
+        return self._others[coding]
 
     @property
-    def learners(self) -> Mapping[Direction, TransformCodec]:
-        """The codecs that learn. Both sides give them the same sums, see `TransformCodec.observe`."""
+    def learners(self) -> Mapping[Direction, LearningCodec]:
+        """The codecs that learn. Both sides give them the same sums, see `LearningCodec.observe`."""
         codecs = {Direction.FORWARD: self.forward, Direction.BACKWARD: self.backward}
-        return {direction: codec for direction, codec in codecs.items() if isinstance(codec, TransformCodec)}
+        return {direction: codec for direction, codec in codecs.items() if isinstance(codec, LearningCodec)}
 
     def encode_gradient(self, g_BTD: Tensor, activations: Arrays, known: Known) -> Arrays:
         """Return the message with the gradient of the activations that came in another message."""
@@ -81,14 +87,8 @@ class Boundary:
         assert self.calibration is not None
         assert known.ids is not None
         codecs = self.using(Coding.CALIBRATION)
-        forward = codecs.forward
-        backward = codecs.backward
-        assert isinstance(forward, QuantizedCodec)
-        assert isinstance(backward, QuantizedCodec)
-        # In fp32, as the sides may compute with different types.
-        x_BTD = QuantizedCodec(forward.format, torch.float32).decode(activations, device)
-        g_BTD = QuantizedCodec(backward.format, torch.float32).decode(gradients, device)
-        return self.calibration.observe(x_BTD, g_BTD, known.ids)
+        pair = (codecs.forward, codecs.backward)
+        return self.calibration.observe_messages(pair, (activations, gradients), known.ids, device)
 
 
 def build_boundary(
@@ -103,14 +103,23 @@ def build_boundary(
         averaging: of the run; it says how often the codecs learn.
     """
     dtype = getattr(torch, DTYPES[compute_type or model.dtype].torch_name)
-    calibration = Calibration(model.vocab_size, model.boundary_width) if is_calibrated(codec, model) else None
-    boundaries = {}
-    for coding in Coding:
-        forward, backward = (
-            _codec(codec_for(coding, codec), model, way, dtype, calibration, averaging) for way in Direction
-        )
-        boundaries[coding] = Boundary(forward, backward)
-    return replace(boundaries.pop(Coding.CODEC), calibration=calibration, others=boundaries)
+    calibration = _NEW_CALIBRATION.require(COMPRESSES)(model) if is_calibrated(codec, model) else None
+    build = partial(_boundary, codec, model, dtype, calibration, averaging)
+    return replace(build(Coding.CODEC), calibration=calibration, build_other=build)
+
+
+def _boundary(
+    codec: CodecConfig,
+    model: ModelConfig,
+    dtype: torch.dtype,
+    calibration: LearnedCalibration | None,
+    averaging: AveragingConfig,
+    coding: Coding,
+) -> Boundary:
+    forward, backward = (
+        _codec(codec_for(coding, codec), model, way, dtype, calibration, averaging) for way in Direction
+    )
+    return Boundary(forward, backward)
 
 
 def _codec(
@@ -118,24 +127,17 @@ def _codec(
     model: ModelConfig,
     direction: Direction,
     dtype: torch.dtype,
-    calibration: Calibration | None,
+    calibration: LearnedCalibration | None,
     averaging: AveragingConfig,
 ) -> Codec:
     format_ = message_format(codec, model, direction)
     match format_:
         case DenseFormat():
             return DenseCodec(format_, dtype)
-        case QuantizedFormat():
-            return QuantizedCodec(format_, dtype, dither=direction is Direction.BACKWARD and format_.bits < 8)
-        case TransformFormat():
-            predicts = direction is Direction.FORWARD or predicts_gradients(averaging)
-            return TransformCodec(format_, dtype, model.vocab_size, predicts)
-        case AllChannelsFormat():
-            return AllChannelsCodec(format_, dtype, calibration)
         case CustomFormat():
             return CustomCodec(format_, dtype, codec, model, direction)
         case _:
-            raise AssertionError(f"no codec sends {format_}")
+            return _BUILD_CODEC.require(COMPRESSES)(format_, dtype, model, direction, calibration, averaging)
 
 
 def build_boundaries(

@@ -11,9 +11,8 @@ from torch import Tensor, nn
 
 from sharding.codecs.base import NOTHING, Arrays, Known
 from sharding.codecs.boundary import Boundary
-from sharding.codecs.coefficients.calibration import Calibration
-from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.formats import Direction
+from sharding.codecs.learning import LearnedCalibration, LearnedPrediction
 from sharding.model.interface import StageModule
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec
@@ -110,7 +109,7 @@ class Crossings:
             calibration.finish()
 
     @property
-    def calibrations(self) -> list[Calibration]:
+    def calibrations(self) -> list[LearnedCalibration]:
         """The calibrations of the boundaries that have one."""
         return [one.boundary.calibration for one in self._crossings if one.boundary.calibration is not None]
 
@@ -129,6 +128,6 @@ class Crossings:
             crossing.finish_step()
 
     @property
-    def predictions(self) -> list[Prediction]:
+    def predictions(self) -> list[LearnedPrediction]:
         """What the boundaries have learned."""
         return [one.prediction for crossing in self._crossings for one in crossing.boundary.learners.values()]

@@ -11,10 +11,9 @@ import torch
 from torch import Tensor
 
 from sharding.accelerators import accelerator
-from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.engine.exported_part import Quantizer, round_groups
-from sharding.optimizers.exact_products import FEW_COLUMNS
+from sharding.extensions import Hook
 from sharding.optimizers.outer import outer_step
 
 log = logging.getLogger("tessera.shards")
@@ -26,7 +25,10 @@ def averaging_device(device: str) -> str:
     """Return where a shard on this device rounds, takes the outer step and lets its codecs learn."""
     if device == "cpu" or not accelerator(device).updates_exactly:
         return "cpu"
-    for name, trial in TRIALS.items():
+    trials = dict(TRIALS)
+    for further in _EXTENSION_TRIALS.all():
+        trials |= further
+    for name, trial in trials.items():
         if problem := _problem(trial, device):
             log.warning("The processor computes this GPU's averages, more slowly: %s %s.", name, problem)
             return "cpu"
@@ -62,12 +64,5 @@ def _rounding(device: str) -> list[Tensor]:
     return list(round_groups(_blocks(0, device).unsqueeze(0), torch.from_numpy(signs).to(device), quantizer))
 
 
-def _learning(device: str) -> list[Tensor]:
-    prediction = Prediction(vocab_size=7, kept=FEW_COLUMNS + 2, rate=0.3)
-    generator = np.random.default_rng(0)
-    prediction.load(torch.from_numpy(generator.standard_normal(len(prediction.state), np.float32)))
-    prediction.learn(torch.from_numpy(generator.random(prediction.sums_shape, np.float32)), device)
-    return [prediction.state]
-
-
-TRIALS = {"the outer step": _outer_step, "the rounding": _rounding, "the codec's learning": _learning}
+TRIALS = {"the outer step": _outer_step, "the rounding": _rounding}
+_EXTENSION_TRIALS: Hook[dict[str, Callable[[str], list[Tensor]]]] = Hook("sharding", "codec_hooks", "TRIALS")

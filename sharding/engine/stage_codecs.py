@@ -20,11 +20,9 @@ from torch import Tensor
 from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.boundary import Boundary, build_boundary
 from sharding.codecs.by_token import travels_by_token
-from sharding.codecs.coefficients.calibration import Calibration
-from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.learning import LearnedCalibration, LearnedPrediction, LearningCodec
 from sharding.codecs.learning_steps import EXACT
 from sharding.codecs.shared_memory import on_device, share_memory
-from sharding.codecs.transform import TransformCodec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import SliceAddress, StateSlice
@@ -74,7 +72,7 @@ class StageCodecs:
         ends: dict[str, Boundary] = {} if stage.embedding else {f"before.{stage.first_layer}": self.before}
         ends |= {} if stage.head else {f"after.{stage.last_layer - 1}": self.after}
         self._ends = ends
-        self._learners: dict[str, TransformCodec] = {
+        self._learners: dict[str, LearningCodec] = {
             f"codec.{end}.{direction}": learner
             for end, boundary in ends.items()
             for direction, learner in boundary.learners.items()
@@ -82,7 +80,7 @@ class StageCodecs:
         self._calibrations = {
             f"codec.{end}.calibration": one.calibration for end, one in ends.items() if one.calibration is not None
         }
-        self._learned: dict[str, Prediction | Calibration] = {
+        self._learned: dict[str, LearnedPrediction | LearnedCalibration] = {
             **{name: one.prediction for name, one in self._learners.items()},
             **self._calibrations,
         }

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from sharding.codecs.dense import DenseCodec
 from sharding.codecs.formats import DenseFormat, QuantizedFormat
-from sharding.codecs.quantized import QuantizedCodec
 from sharding.codecs.shared_memory import on_device
+from sharding.compression.quantized import QuantizedCodec
 from sharding.generation.batch import CODEC_BLOCK, Array
 
 

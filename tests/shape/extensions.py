@@ -21,6 +21,7 @@ EXTENSIONS = (
     "orchestrator.planning",
     "orchestrator.readers",
     "orchestrator.trustees",
+    "sharding.compression",
     "sharding.generation",
 )
 COMMANDS = ("orchestrator.cli", *(f"{name}.commands" for name in EXTENSIONS if name.startswith("orchestrator.")))

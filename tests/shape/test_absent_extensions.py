@@ -42,6 +42,7 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "orchestrator.lessons",
     "orchestrator.readers",
     "orchestrator.trustees",
+    "sharding.compression",
 )
 
 

@@ -11,6 +11,8 @@ OWN_FILES = {
     "sharding.config",  # it declares the settings of the built-in codecs
     "sharding.codecs.boundary",  # it builds them
     "sharding.codecs.narrow_boundaries",  # a part of `transform`
+    "sharding.compression.calibration",  # it decodes what `quantized` has sent
+    "sharding.compression.codec_hooks",  # it builds those that compress
     "orchestrator.migrations.subspace",  # it reads what releases stored for `transform`
 }
 CLASS = re.compile(r"\b(Dense|Quantized|Transform|AllChannels|Custom)(Format|Codec)\b")

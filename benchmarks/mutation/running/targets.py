@@ -33,7 +33,7 @@ AREAS = (
                     *_in("actors/transport/links", "liveness", "outbox", "uplink_scheduler"),
                     *_in("actors/transport/connections", "handshake", "refusals", "peer_usage", "acceptor"),
                     *_in("actors", "transport/security/vouchers", "nat/relay/forwarding", "nat/relay/request"))),
-    Area("codecs", ("sharding/codecs/*.py",)),
+    Area("codecs", ("sharding/codecs/*.py", "sharding/compression/*.py")),
     Area("planning", ("orchestrator/planning/*.py",),
          _in("orchestrator/planning", "commands/*", "text/*", "machines/this_machine")),
     Area("data", ("orchestrator/data/*.py", "orchestrator/lessons/*.py", "orchestrator/readers/*.py")),

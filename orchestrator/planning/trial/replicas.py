@@ -28,8 +28,8 @@ from orchestrator.run.reference.routes import RoundRoutes, Route
 from orchestrator.run.reference.training import ReplayedStep, Sample
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
-from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
+from sharding.codecs.learning import LearnedPrediction
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.model.interface import StageModule
@@ -269,5 +269,5 @@ class StackedReplicas:
         for prediction, learned in zip(self._predictions(), saved["codec"], strict=True):
             prediction.load(learned)
 
-    def _predictions(self) -> list[Prediction]:
+    def _predictions(self) -> list[LearnedPrediction]:
         return [codec.prediction for crossing in self._crossings for codec in crossing.boundary.learners.values()]

@@ -28,7 +28,7 @@ from orchestrator.planning.trial.scale import size_of
 from orchestrator.run.reference.routes import flowing_routes, regular_routes
 from orchestrator.run.reference.training import Learner, ReferenceStep, WholeModel, evaluating, train_steps
 from sharding.codecs.boundary import build_boundaries
-from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.learning import LearnedPrediction
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.codecs.whole_model import Crossings
@@ -82,7 +82,7 @@ class ExactModel(WholeModel):
         self._crossings.finish_step()
         return super().update(lr)
 
-    def predictions(self) -> list[Prediction]:
+    def predictions(self) -> list[LearnedPrediction]:
         """Return what the codecs have learned."""
         return self._crossings.predictions
 

@@ -27,8 +27,8 @@ from orchestrator.run.reference.routes import RoundRoutes, Route
 from orchestrator.run.reference.training import ReferenceStep, ReplayedStep, Sample, Steered, collecting, train_steps
 from sharding.codecs.base import Arrays, Known
 from sharding.codecs.boundary import build_boundaries
-from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
+from sharding.codecs.learning import LearnedPrediction
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import ModelConfig, OptimizerConfig
@@ -464,7 +464,7 @@ class ReplicatedModel:
         for prediction, learned in zip(self._predictions(), saved["codec"], strict=True):
             prediction.load(learned)
 
-    def _predictions(self) -> list[Prediction]:
+    def _predictions(self) -> list[LearnedPrediction]:
         return [one.prediction for crossing in self._crossings for one in crossing.boundary.learners.values()]
 
     def weights(self) -> dict[str, Tensor]:

@@ -23,8 +23,8 @@ from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.state_file import open_state
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
-from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import GradientLayout, gradient_layout
+from sharding.compression.prediction import Prediction
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.optimizers import outer
 from sharding.optimizers.host_kernels import host_kernels

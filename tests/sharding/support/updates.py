@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from sharding.codecs.coefficients.prediction import Prediction
+from sharding.compression.prediction import Prediction
 from sharding.config import OptimizerConfig
 from sharding.optimizers.builder import build_whole_optimizer
 

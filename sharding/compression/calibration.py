@@ -19,7 +19,9 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from sharding.accelerators import with_float64
+from sharding.codecs.base import Arrays, Codec
 from sharding.codecs.coefficients.table_size import ROW, calibration_sums
+from sharding.compression.quantized import QuantizedCodec
 from sharding.optimizers.exact_products import cholesky, exact_product, gram_schmidt
 
 UNIT = 16
@@ -72,6 +74,19 @@ class Calibration:
         products = torch.cat(((x_ND.T @ x_ND)[upper], (g_ND.T @ g_ND)[upper]))
         counts_V = torch.bincount(rows_N, minlength=self._parts[0])
         return torch.cat((counts_V.float(), by_id_VD.flatten().float(), _digits(products))).to(device)
+
+    def observe_messages(
+        self, codecs: tuple[Codec, Codec], messages: tuple[Arrays, Arrays], ids: Tensor, device: str
+    ) -> Tensor:
+        """Decode a microbatch's activations and gradients, and `observe` them."""
+        forward, backward = codecs
+        activations, gradients = messages
+        assert isinstance(forward, QuantizedCodec)
+        assert isinstance(backward, QuantizedCodec)
+        # In fp32, as the sides may compute with different types.
+        x_BTD = QuantizedCodec(forward.format, torch.float32).decode(activations, device)
+        g_BTD = QuantizedCodec(backward.format, torch.float32).decode(gradients, device)
+        return self.observe(x_BTD, g_BTD, ids)
 
     def add(self, sums: Tensor) -> None:
         """Take the sums of a step. If the calibration was finished, another one begins."""

@@ -13,9 +13,9 @@ from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.run.reference.training import run_reference
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
-from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import calibration_values, codec_steps
+from sharding.compression.calibration import Calibration
 from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.plan.partition import partition

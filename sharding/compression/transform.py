@@ -28,10 +28,13 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
+from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.filling import filling
-from sharding.codecs.coefficients.prediction import Prediction
-from sharding.codecs.coefficients.quantizers import (
+from sharding.codecs.formats import TransformFormat
+from sharding.codecs.learning import LearningCodec
+from sharding.codecs.shared_memory import on_device, to_arrays
+from sharding.compression.prediction import Prediction
+from sharding.compression.quantizers import (
     TINY,
     decode_matrix,
     decode_rotated,
@@ -41,15 +44,13 @@ from sharding.codecs.coefficients.quantizers import (
     root_mean_square,
     to_logarithm,
 )
-from sharding.codecs.formats import TransformFormat
-from sharding.codecs.shared_memory import on_device, to_arrays
 
 SMALLEST_SHARE = 1e-3
 """The smallest fraction of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter
 to the others."""
 
 
-class TransformCodec(Codec):
+class TransformCodec(LearningCodec):
     """Predictive transform coding. Both sides learn prediction and basis from the messages of each step.
 
     A sequence with a NaN or an infinite value in the sent channels has no finite values there after decoding, so a
@@ -68,7 +69,7 @@ class TransformCodec(Codec):
         self.format = format_
         self._dtype = dtype
         rate = predicts * (0.5 if format_.forward else 0.3)
-        self.prediction = Prediction(vocab_size, format_.kept, rate, format_.listed)
+        self.prediction: Prediction = Prediction(vocab_size, format_.kept, rate, format_.listed)
         self._unpacked: tuple[Arrays, Tensor] | None = None
         """The last message with its coefficients, which `observe` needs right after the gradient."""
 

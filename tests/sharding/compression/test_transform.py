@@ -13,8 +13,10 @@ from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
 from sharding.codecs.coefficients.filling import filling
 from sharding.codecs.coefficients.normal_levels import normal_levels
-from sharding.codecs.coefficients.prediction import Prediction
-from sharding.codecs.coefficients.quantizers import (
+from sharding.codecs.coefficients.table_size import learning_flops
+from sharding.codecs.formats import Direction
+from sharding.compression.prediction import Prediction
+from sharding.compression.quantizers import (
     MOST_BITS,
     STEPS_PER_BIT,
     allocate_bits,
@@ -26,9 +28,7 @@ from sharding.codecs.coefficients.quantizers import (
     to_logarithm,
     unpack,
 )
-from sharding.codecs.coefficients.table_size import learning_flops
-from sharding.codecs.formats import Direction
-from sharding.codecs.transform import TransformCodec
+from sharding.compression.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
 
 WIDTH, VOCABULARY = 128, 16

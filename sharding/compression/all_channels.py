@@ -14,8 +14,11 @@ from torch.nn.functional import pad
 
 from sharding.accelerators import with_float64
 from sharding.codecs.base import NOTHING, Arrays, Codec, Known, check_arrays
-from sharding.codecs.coefficients.calibration import Calibration
-from sharding.codecs.coefficients.quantizers import (
+from sharding.codecs.coefficients.table_size import ROW
+from sharding.codecs.formats import AllChannelsFormat
+from sharding.codecs.shared_memory import share_memory
+from sharding.compression.calibration import Calibration
+from sharding.compression.quantizers import (
     ONE,
     TINY,
     decode_rows,
@@ -24,9 +27,6 @@ from sharding.codecs.coefficients.quantizers import (
     root_mean_square,
     to_logarithm,
 )
-from sharding.codecs.coefficients.table_size import ROW
-from sharding.codecs.formats import AllChannelsFormat
-from sharding.codecs.shared_memory import share_memory
 
 MASSIVE = 8
 """A token that is this many times as large as the median one travels in bf16 (Sun et al., arXiv 2402.17762)."""
