@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from itertools import count
 
+from actors.interface.direct_links import has_direct_links
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family
@@ -138,7 +139,10 @@ class Ranking:
             forecasts = self._forecasts
             stages = len(placement.layers)
             sequences = train.num_microbatches * train.microbatch_size
-            numbers = [x for x in _divisors(sequences, train.rows_together) if forecasts.fits_message(sequences // x)]
+            divisors = _divisors(sequences, train.rows_together)
+            numbers = [number for number in divisors if forecasts.fits_message(sequences // number)]
+            if not numbers and (stages == 1 or has_direct_links(self._config)):  # no message limits their long rows
+                numbers = list(divisors[-1:])
             if placement in self.sizes:
                 numbers = [number for number in numbers if sequences // number in self.sizes[placement]] or numbers
             deep = 2 * schedule_of(train).in_flight(stages) if self._is_thorough and not train.max_in_flight else 0

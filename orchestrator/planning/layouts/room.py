@@ -16,7 +16,7 @@ from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.config import ModelConfig
-from sharding.local_config import TRAINING_SPLITS, LocalConfig
+from sharding.local_config import LocalConfig
 from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER, ROUNDED, weight_bytes
 from sharding.plan.partition import StageSpec, stage_parameters
 from sharding.plan.splits import Degrees
@@ -75,7 +75,11 @@ class Room:
         on_device = beside = 0
         for own in self._settings(stage.stages, has_bf16, is_guest):
             if degrees is not None:
-                used = replace(degrees, **dict.fromkeys(TRAINING_SPLITS, 1)) if own.serve.only else degrees
+                used = (
+                    replace(degrees, data_parallel=1, expert_parallel=1, context_parallel=1)
+                    if own.serve.only
+                    else degrees
+                )
                 own = replace(own, local=used.applied_to(own.local))
             needed = member_memory(own, stage, on_gpu=on_gpu)
             ranks = own.local.world_size

@@ -57,11 +57,12 @@ def test_what_the_user_has_set_stays_and_the_rest_is_chosen(name, ranks):
     assert config.layout.founders * config.local.world_size == 8
 
 
-def test_a_slow_bus_gets_more_stages_than_nvlink():
+def test_a_further_stage_is_taken_if_it_is_much_faster_and_the_bus_decides_the_split():
     settings = ("model.preset=3b", "train.seq_len=2048", ONE_ROW)
     config, lines = started(cluster(8, gib=24), *settings)
-    assert config.layout.stages > 1 and "With 1 stage, a step would take" in lines
-    assert started(with_nvlink(8, gib=24), *settings)[0].layout.stages < config.layout.stages
+    assert config.layout.stages == 2 and "With 1 stage, a step would take" in lines
+    assert split(config) == "context_parallel=4"
+    assert split(started(with_nvlink(8, gib=24), *settings)[0]) == "tensor_parallel=2"
 
 
 def test_a_split_that_the_settings_forbid_is_not_chosen():
