@@ -217,7 +217,8 @@ def estimate_memory(
     puts_together = local.slices > 1 and (duties.exports_gradient or (zero == 0 and ranks > 1))
     update = FP32 * (
         puts_together * trained // local.world_size
-        + round(trained * shares.replicated) // (ranks * local.expert_parallel)  # their sums
+        + round(trained * shares.replicated) // (ranks * local.expert_parallel)  # what expert ranks add up
+        + bool(shares.replicated) * local.expert_parallel * largest  # one rank adds all their gradients of it
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
         + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
     )

@@ -179,7 +179,10 @@ def _update(
         whole = trained - table_parameters(model, stage)
     is_replicated = zero == 0 and local.copies > 1
     stays_sliced = local.slices > 1 and not (exports or is_replicated)
-    total = Traffic() if stays_sliced else _moved(model, stage, local, trained, local.slices)
+    total = Traffic() if local.slices == 1 or stays_sliced else _moved(model, stage, local, trained, local.slices)
+    if stays_sliced:  # the gradients of the norms go to all tensor parallel ranks, in the calls below
+        norms = 2 * len(stage.layers) * model.hidden_size
+        total += Traffic(0, FP32 * norms * (local.tensor_parallel - 1) // local.copies)
     to_owner = _all_to_all(model, stage, whole, whole / local.world_size)  # at worst, a rank owns none of its part
     total += to_owner + to_owner if inner.is_custom and (zero or local.slices > 1) else to_owner
     if is_replicated:  # every rank gets everything

@@ -132,8 +132,9 @@ MICROBATCHES = 2
 
 
 def take_step(engine, x, step, microbatches):
+    labels = np.zeros((len(x), WORK.tokens), np.int32)
     for index in range(microbatches):
-        engine.backward((step, index), engine.forward((step, index), x, keep=True))
+        engine.backward((step, index), engine.forward((step, index), x, keep=True, labels_BT=labels))
     engine.keep_gradient()
     engine.apply(None, 1.0, step)
 
@@ -145,7 +146,8 @@ def counted_step(gpu, rank, rendezvous, cases):
         train = TrainConfig(microbatch_size=WORK.sequences, seq_len=WORK.tokens, steps=10)
         place = {"local": local, "rank": rank, "rendezvous": rendezvous, "memory_share": share}
         engine = StageEngine(EngineSpec(model=DEEP, stage=MIDDLE, optimizer=optimizer, train=train, **place))
-        x = np.ones((WORK.sequences // local.data_parallel, WORK.tokens, DEEP.hidden_size), np.float32)
+        shape = (WORK.sequences // local.row_ranks, WORK.tokens // local.context_parallel, DEEP.hidden_size)
+        x = np.ones(shape, np.float32)
         # The first step exchanges layouts, and in the second one ZeRO 3 compares the order of its modules.
         for step in range(2 if local.zero_stage == 3 else 1):
             take_step(engine, x, step, 1)
@@ -162,6 +164,7 @@ EXCHANGING = ("gradient_buckets", "redistribution", "collectives", "divided_upda
 def test_the_plan_has_the_calls_and_bytes_of_a_step_and_the_host_waits_for_none():
     data = LocalConfig(device="cuda", dtype="bf16", data_parallel=2)
     tensor = replace(data, data_parallel=1, tensor_parallel=2)
+    context = replace(data, data_parallel=1, context_parallel=2)
     adamw = OptimizerConfig()
     cases = [
         (data, adamw, WHOLE),
@@ -170,14 +173,19 @@ def test_the_plan_has_the_calls_and_bytes_of_a_step_and_the_host_waits_for_none(
         (replace(data, zero_stage=0, dtype="fp32"), adamw, WHOLE),
         (replace(data, zero_stage=3), adamw, WHOLE),
         (replace(data, zero_stage=3), adamw, BUCKETS),
-        (tensor, adamw, WHOLE),
+        (context, adamw, WHOLE),
+        (replace(context, activation_checkpointing=True), adamw, BUCKETS),
+        (tensor, adamw, WHOLE),  # last, because DeepSpeed keeps the groups of slices for the whole process
         (replace(tensor, sequence_parallel=True, activation_checkpointing=True), adamw, WHOLE),
     ]
     results = on_gpus(counted_step, cases, ranks=2)
     for (local, optimizer, share), *ranks in zip(cases, *results, strict=True):
         plan = rank_traffic(DEEP, MIDDLE, optimizer, local, WORK, room=share * 1e10)
         planned = sum([plan.activations, plan.data_microbatch] * MICROBATCHES, plan.step)
-        for calls, nbytes, waits in ranks:
+        # The count of an all-to-all also has the half of the heads that stays on its rank.
+        staying = (local.context_parallel > 1) * MICROBATCHES * plan.activations.nbytes
+        busiest = max(nbytes for _, nbytes, _ in ranks) - staying
+        assert busiest == pytest.approx(planned.nbytes, rel=0.01), (local, optimizer.name, share)
+        for calls, _, waits in ranks:
             assert calls == pytest.approx(planned.calls, rel=0.2, abs=1), (local, optimizer.name, share)
-            assert nbytes == pytest.approx(planned.nbytes, rel=0.01), (local, optimizer.name, share)
             assert not waits

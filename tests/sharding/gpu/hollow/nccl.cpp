@@ -169,8 +169,8 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* group, int size, ncclUniqueId id
   return ncclSuccess;
 }
 // Every rank of the parent calls this. Those of one color form a group, in the order of their keys.
+// A rank that runs alone cannot know the others' colors, and gets a group of its own.
 ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* group, ncclConfig_t*) {
-  if (IS_ALONE) refuse("a rank that runs alone cannot know the colors of a split");
   long number = parent->calls;
   int own[] = {color, key};
   auto given = exchange_bytes(parent, "split", own, sizeof own);
@@ -180,7 +180,7 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* gr
   *group = new ncclComm{parent->name + "." + std::to_string(number) + "." + std::to_string(color), 0, 0};
   for (int rank = 0; rank < parent->size; rank++) {
     const int* theirs = (const int*)given[rank].data();
-    if (theirs[0] != color) continue;
+    if (theirs[0] != color || (IS_ALONE && rank != parent->rank)) continue;
     (*group)->size++;
     if (std::pair(theirs[1], rank) < std::pair(key, parent->rank)) (*group)->rank++;
   }

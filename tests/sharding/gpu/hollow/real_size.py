@@ -8,7 +8,7 @@ import math
 import os
 import re
 import sys
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -211,10 +211,21 @@ def other_expert_ranks(ranks):
         yield
 
 
+def other_copies():
+    """Keep the stub from saying that all copies have rank 0's master weights, which would get its gradient each."""
+
+    def layout(own, world_size, device):
+        from sharding.parallel.pieces import Piece
+
+        return {name: [piece, *[Piece()] * (world_size - 1)] for name, piece in own.items()}
+
+    return mock.patch("sharding.engine.named_state.gather_layout", layout)
+
+
 def step_alone(spec):
-    """Return what `_step_alone` finds."""
+    """Return what `_step_alone` finds, with stand-ins for the other ranks."""
     ranks = spec.local.expert_parallel
-    with other_expert_ranks(ranks) if ranks > 1 else nullcontext():
+    with other_expert_ranks(ranks) if ranks > 1 else other_copies():
         return _step_alone(spec)
 
 
