@@ -31,6 +31,7 @@ class ModelWriter:
     """Writes models, and resolves their run configs."""
 
     def __init__(self, rank: int, rendezvous: str) -> None:
+        torch.set_num_threads(1)  # on a busy machine, further threads would only wait for each other
         transformers.logging.disable_progress_bar()
 
     def config(self, workload: Workload, source: Path, *given: str) -> RunConfig:
