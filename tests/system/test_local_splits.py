@@ -10,7 +10,7 @@ from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 from tests.system.conftest import HANGS_S
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("one_rank")]
-QUIET = ["telemetry.wandb=disabled", "telemetry.progress=lines", "layout.max_model_share=1"]
+QUIET = ["telemetry.wandb=disabled", "telemetry.progress=lines", "layout.max_model_share=1", "emulate.tokens_per_s=100"]
 LOST_AT = 6
 RESUMED_AT = 12
 UNLIKE = "local.overrides=[{who: stage-0/0, tensor_parallel: 2}, {who: stage-0/1, expert_parallel: 2}]"
@@ -30,8 +30,10 @@ def test_replicas_with_two_splits_lose_one_and_resume_on_a_third_as_the_plain_lo
     for_good = f"faults=[kill stage-0/0 {10 * HANGS_S:.0f}s at step {LOST_AT} backward]"
     first = run("unlike", *RUN, "layout.stages=2", UNLIKE, for_good, f"train.steps={RESUMED_AT}")
     assert find_problems(first, first, RESUMED_AT, MICROBATCHES) == [], "replicas have the same bits"
-    participants = [len(step["hashes"]) for step in first["steps"]]
-    assert participants[0] == 4 and participants[-1] == 3
+    # A run begins once each stage has a replica, so the other one may take part only from a later step on.
+    replicas = [{name for name, stage in step["stages"].items() if stage == 0} for step in first["steps"]]
+    (lost,) = set().union(*replicas) - replicas[-1]
+    assert any(lost in names and len(names) > 1 for names in replicas)
 
     third = ["local.overrides=[]", "local.context_parallel=2", "layout.replicas=1", "faults=[]"]
     second = run("resumed", "checkpoint.resume=unlike", *third, f"train.steps={STEPS}")
