@@ -24,12 +24,17 @@ def test_a_card_holds_its_stage_and_takes_the_memory_of_the_plan(card, name, sta
     room = room_on_card(CARD_BYTES, needed)
     sums = gradient_sums(spec.model, spec.stage, spec.local, room)
     work = Microbatches(spec.train.microbatch_size, spec.train.seq_len, most_in_flight(spec))
-    # The first microbatch gets all the room that is left, also where an even share would be less than a block.
-    tokens = spec.local.rank_tokens(work.sequences, work.tokens)
-    kept = TokenBytes.of(spec.model, spec.stage, spec.local, work).keeping(tokens, room - sums.nbytes)
+    # Each microbatch gets all the room that is left, also where an even share would be less than a block.
+    sizes = TokenBytes.of(spec.model, spec.stage, spec.local, work)
+    planned = needed + sums.nbytes
+    for _ in range(1 if spec.stage.head else work.in_flight):
+        planned += sizes.keeping(spec.local.rank_tokens(work.sequences, work.tokens), needed + room - planned).nbytes
+    if (
+        spec.stage.head and spec.local.expert_parallel > 1
+    ):  # the last rank adds the head's gradients, and this is rank 0
+        planned -= spec.local.expert_parallel * 4 * spec.model.vocab_size * spec.model.hidden_size
 
     rank = card.run("node_stage", name, str(stage), HOLLOW_REAL_SIZE=str(CARD_BYTES), HOLLOW_ALONE="1")
-    print(f"planned {needed + sums.nbytes + kept.nbytes:,} bytes, seen {rank['next passes']['card_peak']:,}")
-    assert rank["is_whole"] == sums.is_whole
+    assert rank["is_whole"] and sums.is_whole
     assert rank["next passes"]["card_peak"] < CARD_BYTES
-    assert rank["next passes"]["card_peak"] == pytest.approx(needed + sums.nbytes + kept.nbytes, rel=0.1)
+    assert rank["next passes"]["card_peak"] == pytest.approx(planned, rel=0.1)
