@@ -125,8 +125,8 @@ def test_degrees_on_the_command_line_stay_and_a_measured_bus_counts(tmp_path):
 
 def test_a_config_without_degrees_uses_one_card_of_a_box(tmp_path):
     plan = plan_of(tmp_path, "- {count: 2, gpu: h100, gpus: 8}")
-    assert [use.degrees.tensor_parallel * use.degrees.data_parallel for use in plan.configured.boxes] == [1, 1]
-    assert [use.degrees.tensor_parallel * use.degrees.data_parallel for use in plan.best.boxes] == [8, 8]
+    assert [use.degrees.cards for use in plan.configured.boxes] == [1, 1]
+    assert [use.degrees.cards for use in plan.best.boxes] == [8, 8]
     assert plan.configured.tokens_per_s < plan.best.tokens_per_s
 
 
