@@ -6,7 +6,7 @@ A cluster job's driver and `tessera plan` choose among these by the times of `sh
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
 from typing import Annotated, Any
@@ -56,6 +56,11 @@ class Degrees:
 
 
 DEGREES = tuple(field.name for field in fields(Degrees))
+
+
+def as_stored(items: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a record's fields without the kinds of split that it does not use, which earlier releases did not sign."""
+    return {name: value for name, value in items if value != 1 or name not in ("expert_parallel", "context_parallel")}
 
 
 def check_expert_parallel(model: ModelConfig, ranks: int) -> None:

@@ -40,6 +40,7 @@ from orchestrator.config.tickets import RunData
 from orchestrator.migrations import notices
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
+from sharding.plan.splits import as_stored
 
 SIGNED = b"tessera/notice/1\n"
 
@@ -92,7 +93,9 @@ class CutStart:
     def added_to(self, signed: bytes) -> bytes:
         """Return the notice as it is sent and stored. An earlier start is replaced."""
         # Votes cover these bytes, so the fields that a seat has gained are left out at 0.
-        cut = asdict(self, dict_factory=lambda items: {key: one for key, one in items if one or key not in _OF_A_NODE})
+        cut = asdict(
+            self, dict_factory=lambda items: as_stored(item for item in items if item[1] or item[0] not in _OF_A_NODE)
+        )
         return json.dumps({**json.loads(signed), "cut": cut}, indent=1).encode()
 
 
@@ -232,7 +235,7 @@ class Notice:
 
     def signed(self, owner: Owner) -> bytes:
         """Return the notice as it is sent and stored."""
-        values = asdict(self if self.version == 1 else self._for_log())
+        values = asdict(self if self.version == 1 else self._for_log(), dict_factory=as_stored)
         if self.labs is None:
             del values["labs"]
         elif not self.labs.cuts:

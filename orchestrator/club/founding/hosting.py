@@ -57,7 +57,7 @@ from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustees.key_folder import KeyFolder
-from sharding.plan.splits import Degrees
+from sharding.plan.splits import Degrees, as_stored
 
 INVITED = "invited.txt"
 """The file in the folder `DECLARED` that has the name of each lab on a line, the host's first."""
@@ -284,7 +284,7 @@ def checked_declaration(training: Training, invited: Sequence[str], path: Path) 
 def _as_hashed(lab: Declaration) -> dict[str, Any]:
     """Leave out the later fields that are not set, so that a founding of an earlier release keeps its hash."""
     later = ("second", "cores")
-    return asdict(lab, dict_factory=lambda items: {name: value for name, value in items if value or name not in later})
+    return asdict(lab, dict_factory=lambda items: as_stored(item for item in items if item[1] or item[0] not in later))
 
 
 def _founding(
