@@ -38,7 +38,7 @@ class Reference:
 
     def __init__(self, folder: Path) -> None:
         torch.set_num_threads(1)
-        transformers.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
+        transformers.logging.set_verbosity_error()
         self._folder = folder
         self._folders: dict[Training, Path] = {}
         self._curves: dict[Training, Curve] = {}
@@ -85,7 +85,7 @@ class Reference:
 
 def _weights_in(folder: Path) -> dict[str, Tensor]:
     (file,) = folder.glob("*.safetensors")
-    return load_file(file)
+    return dict(load_file(file))
 
 
 def _largest(differences: Any) -> float:

@@ -37,7 +37,7 @@ FOLDER = "fp8"
 """The results are in a folder of this name."""
 
 
-class WideProducts(TorchDispatchMode):
+class WideProducts(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Multiplies bf16 matrices in fp32 and rounds the result, as a GPU does.
 
     A CPU without instructions for bf16 would take ten times as long.

@@ -39,7 +39,7 @@ class ModelWriter:
         if not source.exists():
             torch.manual_seed(0)
             config = transformers.AutoConfig.for_model(workload.family, **workload.config_values())
-            transformers.AutoModelForCausalLM.from_config(config).save_pretrained(source)  # type: ignore[no-untyped-call]
+            transformers.AutoModelForCausalLM.from_config(config).save_pretrained(source)
         settings = [f"model.pretrained={source}", f"model.implementation={workload.implementation}", "local.device=cpu"]
         settings += [f"train.seq_len={workload.tokens}", f"train.microbatch_size={workload.rows}"]
         settings += [f"train.num_microbatches={workload.microbatches}", "train.steps=1000"]

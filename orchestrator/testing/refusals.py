@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from actors.interface.fault_schedule import DRIVER
 from actors.limits.config import LimitsConfig
@@ -45,10 +46,8 @@ def unplayed_ranks(config: RunConfig) -> Iterator[SettingNotApplied]:
 
 def on_one_rank(config: RunConfig) -> RunConfig:
     """Return the config with one rank for each participant. ZeRO keeps its stage, and has nothing to split."""
-    overrides = [
-        replace(entry, **dict.fromkeys(SPLITS), tensor_shares=None, sequence_parallel=None)
-        for entry in config.local.overrides
-    ]
+    unset: dict[str, Any] = dict.fromkeys((*SPLITS, "tensor_shares", "sequence_parallel"))
+    overrides = [replace(entry, **unset) for entry in config.local.overrides]
     local = replace(config.local.unsplit(), tensor_shares=[], sequence_parallel=False)
     return replace(config, local=replace(local, overrides=overrides))
 

@@ -25,10 +25,10 @@ from sharding.architecture import LayerKind, Role
 from sharding.config import ModelConfig
 from sharding.generic.conversion import override
 from sharding.generic.experts import place_experts
-from sharding.model.keyed_draws import own_heads
 from sharding.parallel.collectives import gather_rows
 from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, SlicedLinear
+from sharding.parallel.own_heads import own_heads
 from sharding.parallel.sequence import enter_layer, leave_layer
 from sharding.parallel.slices import ParameterSlice, SlicedWeight, whole_tensor
 from sharding.parallel.weight_gradients import shared_input

@@ -25,9 +25,9 @@ from torch.utils._pytree import tree_map_only
 from sharding.accelerators import accelerator
 from sharding.generic.library import UnfitModelError, library
 from sharding.model.documents import flash_documents
-from sharding.model.keyed_draws import own_heads
 from sharding.packed_rows import TextLengths
 from sharding.parallel.context import TokenShare
+from sharding.parallel.own_heads import own_heads
 
 FEWEST_QUERIES = 256
 """The least size of a block of queries. Smaller blocks would take more calls, and larger ones compute more that the

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -21,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from sharding.model.row_keys import RowKeys, attention_with_dropout, is_below, joined, random_bits
+from sharding.parallel.own_heads import first_own_head
 
 aten = torch.ops.aten
 _SDPA_ARGUMENTS = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal", "scale")
@@ -29,7 +29,6 @@ _NORMAL = (aten.randn, aten.randn_like, aten.normal_, aten.normal)
 _BERNOULLI = (aten.bernoulli, aten.bernoulli_)
 _SCATTERS = (aten.index_add, aten.index_add_, aten.index_put, aten.index_put_, aten.index_copy, aten.index_copy_)
 """They put the results for picked tokens back."""
-_own_heads: ContextVar[range | None] = ContextVar("own_heads", default=None)
 
 
 class UnkeyedDrawError(ValueError):
@@ -42,19 +41,6 @@ def keyed_draws(keys: RowKeys, tokens: int) -> Iterator[None]:
     draws = _Draws(keys, tokens)
     with _UnfusedAttention(draws), draws:
         yield
-
-
-@contextmanager
-def own_heads(heads: range) -> Iterator[None]:
-    """Give attention the masks of these of the model's heads while the block lasts. An inner range counts from the
-    first head of the outer one.
-    """
-    outer = _own_heads.get()
-    token = _own_heads.set(heads if outer is None else outer[heads.start : heads.stop])
-    try:
-        yield
-    finally:
-        _own_heads.reset(token)
 
 
 def draws_numbers(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
@@ -122,8 +108,8 @@ class _Draws(TorchDispatchMode):
         keys = self.next_keys()
         if len(shape) == 3 and tuple(shape[:2]) == (tokens, rows) and tokens != rows:  # without `batch_first`
             return random_bits(keys.tensor(device), (tokens, shape[2]), (keys.first_token,)).transpose(0, 1)
-        if len(shape) == 4 and shape[0] == rows and (heads := _own_heads.get()):  # those of unfused attention
-            return random_bits(keys.tensor(device), (1, *shape[1:]), (0, heads.start, 0)).view(*shape)
+        if len(shape) == 4 and shape[0] == rows and (first := first_own_head()) is not None:  # of unfused attention
+            return random_bits(keys.tensor(device), (1, *shape[1:]), (0, first, 0)).view(*shape)
         if shape and shape[0] % rows == 0:  # the rows may be joined with the heads, as in [B x N, T, T]
             starts = [0] * len(shape)
             if tokens in shape[1:]:
@@ -214,7 +200,7 @@ class _UnfusedAttention(TorchFunctionMode):
 
     def _attended(self, given: dict[str, Any]) -> Tensor:
         q_BNTH = given["query"]
-        first = (_own_heads.get() or range(0)).start
+        first = first_own_head() or 0
         heads_N = torch.arange(first, first + q_BNTH.shape[1], device=q_BNTH.device)
         keys_BN = joined(self._draws.next_keys().tensor(q_BNTH.device)[:, None], heads_N)
         scale = q_BNTH.shape[-1] ** -0.5 if given.get("scale") is None else given["scale"]

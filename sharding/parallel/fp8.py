@@ -18,14 +18,13 @@ import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-if TYPE_CHECKING:
-    from sharding.parallel.weight_gradients import RecordingLinear
+from sharding.parallel.frozen import FrozenMatrix
 
 MULTIPLE = 16
 """The GPU's kernel takes only sizes that are multiples of this."""
@@ -44,6 +43,17 @@ class Factor(NamedTuple):
 
 
 Cast = Callable[[Tensor, torch.dtype], tuple[Tensor, Tensor, Tensor]]
+
+
+class Fp8Layer(Protocol):
+    """What the products need of a linear layer; see `RecordingLinear`."""
+
+    in_features: int
+    out_features: int
+    weight: nn.Parameter
+    frozen: FrozenMatrix | None
+    fp8: Fp8Products | None
+    defer: Callable[[Callable[[], Tensor]], None] | None
 
 
 class FactorTypes(NamedTuple):
@@ -91,7 +101,7 @@ def cast_to_fp8(x_RC: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tenso
 class Fp8Products:
     """Computes the products of these linear layers from now on."""
 
-    def __init__(self, layers: Sequence[RecordingLinear]) -> None:
+    def __init__(self, layers: Sequence[Fp8Layer]) -> None:
         for layer in layers:
             layer.fp8 = self
         self._weight_values = sum(layer.in_features * layer.out_features for layer in layers)
@@ -99,7 +109,7 @@ class Fp8Products:
         """The eager kernel, or a compiled one."""
         self._keeps_weights = False
         self._types = factor_types()
-        self._weights: dict[RecordingLinear, Factor] = {}
+        self._weights: dict[Fp8Layer, Factor] = {}
         self._last_input: tuple[weakref.ref[Tensor], int, Factor] | None = None
         """The input that was cast last, while it lives, with its version. Several layers often read the same one."""
 
@@ -113,7 +123,7 @@ class Fp8Products:
         """Drop the kept weights. Call it whenever a parameter changes."""
         self._weights.clear()
 
-    def linear(self, layer: RecordingLinear, x: Tensor) -> Tensor:
+    def linear(self, layer: Fp8Layer, x: Tensor) -> Tensor:
         """Return x times a layer's transposed weight. Neither may be empty."""
         outputs = layer.out_features
         x_factor = self._of_input(x)
@@ -122,7 +132,7 @@ class Fp8Products:
         y_RO: Tensor = _Values.apply(shaped_RO, x_factor.values, x_factor.unit, weight.values, weight.unit)
         return _unpadded(y_RO, x.numel() // x.shape[-1], outputs).view(*x.shape[:-1], outputs)
 
-    def of_weight(self, layer: RecordingLinear, weight_OI: Tensor, like: Tensor) -> Factor:
+    def of_weight(self, layer: Fp8Layer, weight_OI: Tensor, like: Tensor) -> Factor:
         """Return a layer's weight on the device of `like`. A frozen matrix takes the place of `weight_OI`."""
         keeps = self._keeps_weights and not torch.compiler.is_compiling()
         if keeps and layer in self._weights:
@@ -169,7 +179,7 @@ class _Gradients(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, weight_OI: Tensor, x_IR: Tensor, x_unit: Tensor, layer: RecordingLinear, fp8: Fp8Products
+        ctx: Any, x: Tensor, weight_OI: Tensor, x_IR: Tensor, x_unit: Tensor, layer: Fp8Layer, fp8: Fp8Products
     ) -> Tensor:
         ctx.is_trained = weight_OI.requires_grad and layer.frozen is None
         ctx.save_for_backward(weight_OI, *((x_IR, x_unit) if ctx.is_trained else ()))
@@ -183,7 +193,7 @@ class _Gradients(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         weight_OI, *saved_input = ctx.saved_tensors
         g_RO = gradients[0]
-        layer: RecordingLinear = ctx.layer
+        layer: Fp8Layer = ctx.layer
         g = ctx.fp8.of_gradient(g_RO)
         g_x = None
         g_OI = None
@@ -211,7 +221,7 @@ class _Values(torch.autograd.Function):
 
 
 def _weight_gradient(
-    layer: RecordingLinear, g_OR: Tensor, g_unit: Tensor, x_IR: Tensor, x_unit: Tensor, *, dtype: torch.dtype
+    layer: Fp8Layer, g_OR: Tensor, g_unit: Tensor, x_IR: Tensor, x_unit: Tensor, *, dtype: torch.dtype
 ) -> Tensor:
     return _unpadded(_product(g_OR, g_unit, x_IR, x_unit, dtype), layer.out_features, layer.in_features)
 

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from sharding.codecs.gradient_layout import codec_sums
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.flops import backward_cost, forward_flops
@@ -82,6 +81,7 @@ def split_times(
     kernels_s: Callable[[Keeping], float],
     *,
     exports_gradient: bool,
+    codec_values: int,
 ) -> SplitTimes:
     """Return the times of a stage with the split of `run.local`.
 
@@ -93,10 +93,10 @@ def split_times(
         bus: the bus bandwidth between the GPUs, in bytes/s.
         kernels_s: returns the busiest rank's time for the kernels of a microbatch.
         exports_gradient: see `Duties`.
+        codec_values: the sums of the stage's codecs, which travel with the gradient.
     """
     model = run.model
     local = run.local
-    codec_values = codec_sums(model, stage, run.codec)
     sums = gradient_sums(model, stage, local, room, codec_values=codec_values)
     keeping = planned_keeping(model, stage, local, work, room - sums.nbytes)
     traffic = rank_traffic(

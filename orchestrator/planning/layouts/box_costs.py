@@ -14,6 +14,7 @@ from orchestrator.planning.layouts.host_time import ROWS_S, inner_step_s
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import Card, PlannedParticipant
+from sharding.codecs.gradient_layout import codec_sums
 from sharding.local_config import LocalConfig
 from sharding.plan.keeping import Keeping, room_on_card
 from sharding.plan.memory import MemoryEstimate, Microbatches, nvlink_bytes
@@ -246,7 +247,16 @@ class BoxCosts:
         room = room_on_card(_usable_bytes(machine), on_card)
         work = Microbatches(load.sequences, run.train.seq_len, load.held)
         kernels_s = partial(self._kernels_s, stage, machine, degrees, load.sequences)
-        times = split_times(run, stage, work, room, machine.box.bus, kernels_s, exports_gradient=True)
+        times = split_times(
+            run,
+            stage,
+            work,
+            room,
+            machine.box.bus,
+            kernels_s,
+            exports_gradient=True,
+            codec_values=codec_sums(run.model, stage, run.codec),
+        )
         step_s = times.step_bus_s + self._costs.parameters(stage) / local.world_size * inner_step_s(run)
         host_s = ROWS_S * local.rank_tokens(load.sequences, run.train.seq_len) * self._costs.without_memory(stage).sent
         microbatch_s = times.kernels_s + times.bus_s + host_s

@@ -24,6 +24,7 @@ from orchestrator.run.cluster.machines import Machine, room_for
 from orchestrator.run.cluster.memory_check import recomputing
 from orchestrator.run.preparation.snapshot_room import without_snapshots
 from orchestrator.run.preparation.survey import Survey, placed
+from sharding.codecs.gradient_layout import codec_sums
 from sharding.config import LayoutConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.keeping import room_on_card
@@ -245,7 +246,9 @@ class _Search:
 
         A launch recomputes activations only if they do not fit otherwise, so this does the same.
         """
-        local = config.local if self._memory.has_bf16 else without_bf16(config)
+        local = config.local
+        if not self._memory.has_bf16:
+            local = without_bf16(ParticipantSections(**ParticipantSections.taken_from(config)))
         step_s = self._step_s_with(config, local)
         if step_s == math.inf and not local.recomputes:
             return self._step_s_with(config, recomputing(local))
@@ -268,7 +271,16 @@ class _Search:
             work = Microbatches(config.train.microbatch_size, config.train.seq_len, most_in_flight(run))
             kernels_s = partial(typical_kernels_s, config.model, stage, local, work, gpu)
             room = room_on_card(gpu_bytes, needed)
-            times = split_times(run, stage, work, room, gpu.bus, kernels_s, exports_gradient=layout.replicas > 1)
+            times = split_times(
+                run,
+                stage,
+                work,
+                room,
+                gpu.bus,
+                kernels_s,
+                exports_gradient=layout.replicas > 1,
+                codec_values=codec_sums(run.model, stage, run.codec),
+            )
             microbatch_s = max(microbatch_s, times.kernels_s + times.bus_s)
             update_s = max(update_s, times.step_bus_s + self._averaging_s(config, stage, gpu.bus))
         slots = math.ceil(config.train.num_microbatches / layout.replicas) + layout.stages - 1

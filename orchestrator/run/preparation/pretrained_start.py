@@ -63,7 +63,7 @@ def check_libraries(config: RunConfig) -> None:
     if config.model.frozen == "nf4" and not has_bitsandbytes():
         raise ConfigError(NO_BITSANDBYTES)
     in_fp8 = any(local.dtype == "fp8" for local in variants(config.local).values())
-    if in_fp8 and not config.serve.only and not has_torchao():
+    if in_fp8 and config.trains and not has_torchao():
         raise ConfigError(NO_TORCHAO)
 
 

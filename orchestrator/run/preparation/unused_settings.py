@@ -219,7 +219,7 @@ def _local(config: RunConfig) -> Notes:
         if written.zero_stage in (2, 3) and has_one_rank and RANKS not in config.checkpoint.unset:
             reason = "data_parallel=1 leaves nothing to split"
             yield SettingNotApplied.of(f"{prefix}.zero_stage", local.zero_stage, reason)
-        if written.dtype == "fp8" and config.serve.only:
+        if written.dtype == "fp8" and not config.trains:
             yield SettingNotApplied.of(f"{prefix}.dtype", "fp8", "only training multiplies in FP8", "bf16")
         dtype = config.model.dtype if local.dtype == "model" else local.dtype
         if written.zero_stage == 0 and dtype in ("bf16", "fp8"):
