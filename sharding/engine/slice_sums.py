@@ -6,6 +6,7 @@ stage's only replica then updates its weights from the slices. Replicas put them
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -17,6 +18,10 @@ from sharding.engine.redistribution import Redistribution
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.pieces import Piece, gather_layout, whole_size
 from sharding.parallel.slices import ParameterSlice
+
+DIVIDED_FROM = 1 << 16
+"""Each rank adds an equal piece of a parameter with this many values. One rank would otherwise need room for the
+embedding's gradients of all ranks. Smaller parameters are not worth so many pieces."""
 
 
 class SliceSums:
@@ -48,8 +53,10 @@ class SliceSums:
             own[name] = Piece.of(slice_, there.start, there.stop) if counts else Piece()
         sources = gather_layout(own, ranks.world_size, device)
         overlapping = [name for name, pieces in sources.items() if sum(map(len, pieces)) > whole_size(pieces)]
-        # Each element is added on the rank that exports it, so both kinds of update get the same bits.
         added = exported.layout(overlapping)
+        for name in overlapping:
+            if math.prod(shape := slices[name].shape) >= DIVIDED_FROM:
+                added |= RankParts({name: shape}, ranks.world_size, ranks.rank).layout([name])
         self.layout = sources | added
         """Which rank has the gradient of each element after `complete`."""
         self._complete_here = [name for name, piece in own.items() if piece and name not in added]

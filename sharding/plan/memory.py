@@ -218,7 +218,6 @@ def estimate_memory(
     update = FP32 * (
         puts_together * trained // local.world_size
         + round(trained * shares.replicated) // (ranks * local.expert_parallel)  # what expert ranks add up
-        + bool(shares.replicated) * local.expert_parallel * largest  # one rank adds all their gradients of it
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
         + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
     )

@@ -29,10 +29,6 @@ def test_a_card_holds_its_stage_and_takes_the_memory_of_the_plan(card, name, sta
     planned = needed + sums.nbytes
     for _ in range(1 if spec.stage.head else work.in_flight):
         planned += sizes.keeping(spec.local.rank_tokens(work.sequences, work.tokens), needed + room - planned).nbytes
-    if (
-        spec.stage.head and spec.local.expert_parallel > 1
-    ):  # the last rank adds the head's gradients, and this is rank 0
-        planned -= spec.local.expert_parallel * 4 * spec.model.vocab_size * spec.model.hidden_size
 
     rank = card.run("node_stage", name, str(stage), HOLLOW_REAL_SIZE=str(CARD_BYTES), HOLLOW_ALONE="1")
     assert rank["is_whole"] and sums.is_whole
