@@ -4,7 +4,7 @@ The engine owns parameters, optimizer state, their partitioning (ZeRO, Rajbhanda
 gradient accumulation is not used: it assumes that each forward is followed by its backward, while a pipeline has
 several microbatches in flight; gradients would be wrong, in part without an error. Instead:
 
-1. Forward passes call `engine.module`, and `torch.autograd.grad` gives the gradients to the accumulator.
+1. Forward passes call the stage's module, and `torch.autograd.grad` gives the gradients to the accumulator.
 2. At a commit, `WeightUpdate` applies the average to the engine's master weights and optimizer state.
 
 A single rank without offload needs none of that, and has `MasterWeights` instead.
@@ -92,6 +92,7 @@ from sharding.parallel.local_ranks import (
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.gradient_sums import GradientSums
 from sharding.plan.holders import holds_lean
 from sharding.plan.memory import MemoryEstimate
 from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
@@ -189,39 +190,89 @@ class StageEngine(Engine):
     """
 
     tests_inputs = True
+    sums: GradientSums
+    """Whether ranks with the same slices exchange gradients once a step, or in buckets."""
+    slower_way: str
+    """What a lack of memory costs this shard, as the end of a sentence about its participant; mostly empty."""
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
         self.steering = Steering.of(spec, spec.codec_steps)
         """The settings of each step. Whoever drives the engine replaces it when the run is steered."""
-        # 1. Choose the device, and form the process groups of the local ranks.
-        local = spec.local.for_device()
+        self._local = spec.local.for_device()
+        # Only the built-in blocks have `Kernels`. Others are compiled as a whole on demand, and share loss and update.
+        has_kernels = not (spec.model.generic or spec.model.block)
+        self._compiles_blocks = self._local.compile is True and not has_kernels
+        deepspeed = self._connect_ranks()
+
+        self._is_dormant = (
+            spec.rarely_steps and self.device == "cpu" and holds_lean(spec, self.computes_on.compute_type)
+        )
+        if self._is_dormant:  # it only applies the averages of others, so it needs neither ZeRO nor offload
+            self._local = replace(self._local, zero_stage=0, offload="none")
+        initial_values = InitialValues(spec.model, spec.seed)
+        stage = self._build_slice(initial_values)
+        self._set_up_updates(stage, deepspeed)
+        self._load_master_weights(initial_values)
+
+        # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
+        accelerator(self.device).release_cache()
+        zero_group = getattr(self._optimizer, "dp_process_group", None)
+        connect_groups((*self._ranks.process_groups, zero_group), self.device)
+        # From here on, the memory that the GPU reports as free is there for gradients and activations.
+        self._set_up_gradient_sums(stage)
+        self._set_up_passes(stage)
+        self._set_up_averages()
+
+        self.checks: StageChecks = StageChecks(
+            self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
+        )
+        hashed = self._named if self._common is None else self._common
+        self._hash = ParameterHash(hashed, self._parameters, self._frozen_hash, self._trained_count, self.device)
+        self.own_state: OwnState | None = None
+        """Saves and loads this rank's part of the state, if there are several ranks."""
+        if self._local.world_size > 1:
+            self.own_state = self._new_own_state()
+            calm_gloo_threads()  # all process groups are formed by now
+        compiles_kernels = self._local.compile and (has_kernels or self.device == "cuda")
+        self.compilation = self._compile(stage) if compiles_kernels else None
+        """Chooses between eager and compiled kernels, if this shard compiles them."""
+        trim_heap(self._trained_count)
+
+    # Construction
+
+    def _connect_ranks(self) -> Any:
+        """Choose the device, and form the local process groups. Return DeepSpeed, or None if it is not needed."""
+        spec = self.spec
+        local = self._local
         self.device = choose_device(local.device)
         self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
         """The device that computes what must have the same bits on all replicas."""
         self.stopwatch = Stopwatch(mark=accelerator(self.device).mark)
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
-        # Only the built-in blocks have `Kernels`. Others are compiled as a whole on demand, and share loss and update.
-        has_kernels = not (spec.model.generic or spec.model.block)
-        compiles_blocks = local.compile is True and not has_kernels
-        if not compiles_blocks:
+        if not self._compiles_blocks:
             keep_compiler_off()
-        deepspeed = import_deepspeed(self.device, compiles=compiles_blocks) if needs_deepspeed(local) else None
+        deepspeed = import_deepspeed(self.device, compiles=self._compiles_blocks) if needs_deepspeed(local) else None
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device, spans_nodes=spec.spans_nodes)
         self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
-        ranks = form_groups(spec.rank, replace(local, tensor_shares=list(self._tensor_weights())))
+        self._ranks = form_groups(spec.rank, replace(local, tensor_shares=list(self._tensor_weights())))
+        return deepspeed
+
+    @property
+    def _starts_on_host(self) -> bool:
+        """Whether ZeRO 3 offloads the parameters, so that the stage must never be on the GPU as a whole."""
+        return self._local.zero_stage == 3 and self._local.offload != "none" and self.device != "cpu"
+
+    def _build_slice(self, initial_values: InitialValues) -> StageModule:
+        """Build this rank's slice of the stage, and note which of its parameters are trained."""
+        spec = self.spec
+        local = self._local
+        ranks = self._ranks
         compute_type = self.computes_on.compute_type
-        # 2. Build this rank's slice of the stage. A dormant engine only applies the averages of others, so it needs
-        # neither ZeRO nor offload.
-        is_dormant = spec.rarely_steps and self.device == "cpu" and holds_lean(spec, compute_type)
-        if is_dormant:
-            local = replace(local, zero_stage=0, offload="none")
         computed_model = replace(spec.model, dtype=compute_type)
-        initial_values = InitialValues(spec.model, spec.seed)
-        offloaded = local.zero_stage == 3 and local.offload != "none" and self.device != "cpu"
-        # Master weights of another type are loaded below, and fill the module. Only frozen weights are needed before.
+        # Master weights of another type are loaded later, and fill the module. Only frozen weights are needed before.
         first_values = initial_values if compute_type == spec.model.dtype or spec.model.lora_rank else zero_values
         stage = build_stage(
             computed_model,
@@ -230,14 +281,14 @@ class StageEngine(Engine):
             self.device,
             ranks.tensor,
             first_values,
-            offloaded=offloaded,
+            offloaded=self._starts_on_host,
             expert_ranks=ranks.expert,
             context_ranks=ranks.context,
         )
         self.frozen_layers = frozen_layers(stage)
         """The layers whose weights are no parameters. Generation shares these weights."""
         wait_for_ranks(stage_parameters(spec.model, spec.stage))
-        frozen_hash = initial_values.frozen_hash(ranks.slices, self.device)
+        self._frozen_hash = initial_values.frozen_hash(ranks.slices, self.device)
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
@@ -245,7 +296,7 @@ class StageEngine(Engine):
             stage.use_fp8()
         if local.compile is True:
             add_kernels(spec.taken_kernels)
-        if compiles_blocks:
+        if self._compiles_blocks:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
         self._shapes = {name: slice_.shape for name, slice_ in slices.items()}
@@ -257,27 +308,42 @@ class StageEngine(Engine):
         state."""
         self._slices = {name: slices[name] for name in self._parameters}
         self._trained_count = trained_parameters(spec.model, spec.stage)
-        # 3. Give the parameters and the optimizer to DeepSpeed, and set up what updates and names their state.
+        self._trained_shapes = {name: slice_.shape for name, slice_ in self._slices.items()}
+        return stage
+
+    def _start_zero(self, stage: StageModule, optimizer: torch.optim.Optimizer, deepspeed: Any) -> Any:
+        """Give the parameters and the optimizer to DeepSpeed, and return the optimizer that partitions their state."""
+        config = deepspeed_config(self._local, self.computes_on.compute_type)
+        is_sliced = self._ranks.slices.size > 1
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            mpu = ModelParallelUnit(self._ranks) if is_sliced else None
+            if self._starts_on_host:
+                partition_on_host(deepspeed, stage, config, mpu, self.device)
+            # No pass calls DeepSpeed's engine, but it removes ZeRO's hooks when it is collected.
+            self._engine, zero_optimizer, _, _ = deepspeed.initialize(
+                model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
+            )
+        if self._local.zero_stage == 3:
+            gather_groups(deepspeed, stage)
+            drop_leaf_hooks(zero_optimizer)
+            if is_sliced and self.spec.model.generic:
+                allow_own_experts(deepspeed)
+        return zero_optimizer
+
+    def _set_up_updates(self, stage: StageModule, deepspeed: Any) -> None:
+        """Make the optimizer, and what updates and names its state."""
+        spec = self.spec
+        local = self._local
+        ranks = self._ranks
+        compute_type = self.computes_on.compute_type
         optimizer = build_optimizer(self._parameters.items(), spec.optimizer, spec.model)
         groups = groups_by_name(self._parameters, optimizer)
         self._optimizer: Any
         if deepspeed is None:
             self._optimizer = MasterWeights(stage, optimizer, self.device, compute_type)
         else:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                config = deepspeed_config(local, compute_type)
-                mpu = ModelParallelUnit(ranks) if ranks.slices.size > 1 else None
-                if offloaded:
-                    partition_on_host(deepspeed, stage, config, mpu, self.device)
-                self._engine, self._optimizer, _, _ = deepspeed.initialize(
-                    model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
-                )
-        if local.zero_stage == 3:
-            gather_groups(deepspeed, stage)
-            drop_leaf_hooks(self._optimizer)
-            if ranks.slices.size > 1 and spec.model.generic:
-                allow_own_experts(deepspeed)
+            self._optimizer = self._start_zero(stage, optimizer, deepspeed)
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.copies.rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
@@ -291,7 +357,7 @@ class StageEngine(Engine):
 
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
-        shapes = {name: slice_.shape for name, slice_ in self._slices.items()}
+        shapes = self._trained_shapes
         self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self._exact_device)
         # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
         if spec.averaging.has_local_steps and compute_type == "bf16" and self._exact_device != "cpu":
@@ -304,29 +370,30 @@ class StageEngine(Engine):
             self._slices,
             local.world_size,
             self._matrices,
-            is_dormant=is_dormant,
+            is_dormant=self._is_dormant,
             custom=self._custom,
             has_ema=bool(spec.optimizer.ema) and not spec.averaging.has_local_steps,
             on_write=forget_casts,
         )
-        if compute_type != spec.model.dtype:
+
+    def _load_master_weights(self, initial_values: InitialValues) -> None:
+        """Replace master weights that were copied from a module of another type, and begin their average."""
+        spec = self.spec
+        if self.computes_on.compute_type != spec.model.dtype:
             self._named.load_parameters(initial_values)
             wait_for_ranks(stage_parameters(spec.model, spec.stage))
         if self._named.has_ema:
             self._named.move_ema(1.0)
-        self._ranks = ranks
-        # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
-        accelerator(self.device).release_cache()
-        zero_group = getattr(self._optimizer, "dp_process_group", None)
-        connect_groups((*ranks.process_groups, zero_group), self.device)
-        # 4. Set up the sums of the gradients, in the way that the remaining memory allows.
-        sums, slower_way = choose_and_explain_sums(
+
+    def _set_up_gradient_sums(self, stage: StageModule) -> None:
+        """Set up the sums of the gradients, in the way that the remaining memory allows."""
+        spec = self.spec
+        local = self._local
+        ranks = self._ranks
+        compute_type = self.computes_on.compute_type
+        self.sums, self.slower_way = choose_and_explain_sums(
             self._as_computed(), spec.stage, self.device, spec.in_flight, spec.needed_memory, spec.memory_share
         )
-        self.sums = sums
-        """Whether data parallel ranks exchange gradients once a step, or in buckets."""
-        self.slower_way = slower_way
-        """What a lack of memory costs this shard, as the end of a sentence about its participant; mostly empty."""
         if self.sums.keeps_weights:
             keep_gathered(stage)
         self._accumulator = Accumulator(self._slices | self._codecs.slices, ranks, self.device, self.sums)
@@ -334,7 +401,7 @@ class StageEngine(Engine):
         if ranks.world_size > 1:
             parts = self._accumulator.parts
             self._divided = DividedUpdate(
-                shapes,
+                self._trained_shapes,
                 parts,
                 self._named,
                 self._updater,
@@ -352,13 +419,18 @@ class StageEngine(Engine):
             stage,
             self._accumulator.add,
             at_once=at_once,
-            compiled=compiles_blocks,
+            compiled=self._compiles_blocks,
             add_product=in_place,
             add_stacked=self._accumulator.add_stacked,
         )
         self._others = {name: param for name, param in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
-        # 5. Set up the forward and backward passes.
+
+    def _set_up_passes(self, stage: StageModule) -> None:
+        """Set up the forward and backward passes, also those that calibrate a codec or score pairs."""
+        spec = self.spec
+        local = self._local
+        ranks = self._ranks
         plan = PairPlan(spec.train, spec.codec_steps, spec.first_step, spec.first_sample)
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
         rate = spec.model.lora_dropout
@@ -394,24 +466,29 @@ class StageEngine(Engine):
         """Tests the inputs and results of passes, while its caller turns it on."""
         tracer = NotFiniteTracer(stage, self._passes.first_row, has_custom_loss=bool(spec.train.loss))
         self.guard.tracing = tracer.during_pass
-        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=compiles_blocks)
+        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=self._compiles_blocks)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
-        # 6. Set up what replicas exchange and compare: averages, the state of local steps, checks and hashes.
+        self.calibration: CalibrationStep = CalibrationStep(self._passes, ranks)
+        self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, ranks)
+
+    def _set_up_averages(self) -> None:
+        """Choose the device that prepares what replicas exchange, and make the common state of local steps."""
+        spec = self.spec
         local_steps = spec.averaging.has_local_steps
         averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
         self._averages_on = averaging_device(self.device) if averages else "cpu"
         """The device that rounds, and on which the codecs learn."""
-        self._has_weights_on_card = self._averages_on != "cpu" and local.offload == "none"
+        self._has_weights_on_card = self._averages_on != "cpu" and self._local.offload == "none"
         self._exported: ExportedPart | None = None
         self._common: CommonState | None = None
         if local_steps:
             self._common = CommonState(
                 self._named,
-                shapes,
+                self._trained_shapes,
                 self._accumulator.parts,
                 self.device,
                 shares=spec.shares_state,
-                custom=outer_updates(spec, shapes, ranks, self.device),
+                custom=outer_updates(spec, self._trained_shapes, self._ranks, self.device),
                 on_card=self._has_weights_on_card,
                 has_ema=bool(spec.optimizer.ema),
             )
@@ -419,33 +496,21 @@ class StageEngine(Engine):
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
         self._kept: Tensor | SlicedGradient | None = None
         """The gradient that `keep_gradient` has left on the device for `apply`."""
-        self.calibration: CalibrationStep = CalibrationStep(self._passes, ranks)
-        self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, ranks)
-        self.checks: StageChecks = StageChecks(
-            self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
+
+    def _new_own_state(self) -> OwnState:
+        with_modes = self._custom if isinstance(self.evaluation, EvaluationWeights) else None
+        renamed = names_in_checkpoints(self._parameters) if self.spec.optimizer.ema else {}
+        return OwnState(
+            self._named,
+            self._common,
+            self._codecs,
+            self.pairs,
+            self._updater,
+            with_modes,
+            renamed,
+            self._ranks,
+            self.device,
         )
-        hashed = self._named if self._common is None else self._common
-        self._hash = ParameterHash(hashed, self._parameters, frozen_hash, self._trained_count, self.device)
-        self.own_state: OwnState | None = None
-        """Saves and loads this rank's part of the state, if there are several ranks."""
-        if local.world_size > 1:
-            with_modes = self._custom if isinstance(self.evaluation, EvaluationWeights) else None
-            renamed = names_in_checkpoints(self._parameters) if spec.optimizer.ema else {}
-            self.own_state = OwnState(
-                self._named,
-                self._common,
-                self._codecs,
-                self.pairs,
-                self._updater,
-                with_modes,
-                renamed,
-                ranks,
-                self.device,
-            )
-            calm_gloo_threads()  # all process groups are formed by now
-        self.compilation = self._compile(stage) if local.compile and (has_kernels or self.device == "cuda") else None
-        """Chooses between eager and compiled kernels, if this shard compiles them."""
-        trim_heap(self._trained_count)
 
     def _compile(self, stage: StageModule) -> Compilation | None:
         spec = self.spec

@@ -50,7 +50,7 @@ class Fp8Layer(Protocol):
 
     in_features: int
     out_features: int
-    weight: nn.Parameter
+    weight: Tensor
     frozen: FrozenMatrix | None
     fp8: Fp8Products | None
     defer: Callable[[Callable[[], Tensor]], None] | None
