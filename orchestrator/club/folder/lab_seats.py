@@ -16,6 +16,7 @@ from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.formats.labs import AUTOMATIC, LEAST_MEMORY, LabsPlan, SeatPlan, own_plans
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.head import stored_head
+from orchestrator.config.pretrained import with_known_splits
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_plan
 from orchestrator.planning.machines.box import Box
@@ -127,7 +128,7 @@ def seated(
         raise ConfigError(f"{own} cannot split this model over {cards} GPUs. Leave it out to use the plan's degrees.")
     if "local.threads" not in given:  # the ranks share the cores
         local = replace(local, threads=max(1, local.threads * local.world_size // degrees.cards))
-    return replace(config, local=degrees.applied_to(local))
+    return with_known_splits(replace(config, local=degrees.applied_to(local)))
 
 
 def with_seat_devices(

@@ -22,6 +22,7 @@ from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.club.trustees.choice import check_hosted_trustees
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
+from orchestrator.config.pretrained import with_known_splits
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
@@ -186,7 +187,7 @@ def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
         given |= {"data.source": NO_CORPUS, "data.mix": []}
         given |= {f"local.{name}": 1 for name in TRAINING_SPLITS}
         given["local.overrides"] = [entry | dict.fromkeys(TRAINING_SPLITS) for entry in given["local.overrides"]]
-    return with_club_store(validated(verbatim(given)), notice, config.checkpoint.url)
+    return with_club_store(with_known_splits(validated(verbatim(given))), notice, config.checkpoint.url)
 
 
 def with_noticed_sources(settings: Mapping[str, Any], notice: Notice) -> dict[str, Any]:

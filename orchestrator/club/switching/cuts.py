@@ -32,6 +32,7 @@ from orchestrator.club.log.changes import CutAnew
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.job_nodes import Node, placement
 from orchestrator.club.switching.rule import CutSpeed
+from orchestrator.config.pretrained import with_known_splits
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.trustees.members import FURTHER_MACHINE
@@ -190,4 +191,5 @@ def with_own_seats(config: RunConfig, notice: Notice, lab: str, nodes: Sequence[
         else:
             device: DeviceKind | None = "cpu" if seats[lab].on_gpu and not seat.on_gpu else None
             further.append(LocalOverride(who=name, threads=threads, device=device, **vars(seat.degrees)))
-    return replace(config, mesh=mesh, local=replace(local, overrides=[*local.overrides, *further]))
+    local = replace(local, overrides=[*local.overrides, *further])
+    return with_known_splits(replace(config, mesh=mesh, local=local))
