@@ -80,7 +80,7 @@ class LocalConfig:
     data_parallel: Ranks = 1
     """Data parallel ranks of one participant. They split each microbatch."""
     tensor_parallel: Ranks = 1
-    """Tensor parallel ranks of one participant. They split each layer. A participant has as many devices as the product
+    """Tensor parallel ranks of one participant. They split each layer. A participant's device count is the product
     of its four kinds of ranks."""
     expert_parallel: Ranks = 1
     """Expert parallel ranks of one participant. They split each layer's experts, and each microbatch."""
@@ -101,8 +101,8 @@ class LocalConfig:
     """torch threads of one shard on the CPU. By default, `tessera host` and `join` may take more."""
     dtype: ComputeType = "model"
     """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on newer GPUs and some CPUs, else fp32.
-    On GPUs, the default is `auto`, unless model.dtype is set. `fp8`: bf16, with the products of the blocks' linear
-    layers in FP8, which changes what the model learns. Participants of all types can train together."""
+    On GPUs, the default is `auto`, unless model.dtype is set. `fp8`: bf16 with FP8 products, which changes what the
+    model learns. Participants of all types can train together."""
     offload: OffloadPlace = "none"
     """Where the optimizer's state is: `none` for the device, `cpu` or `disk`. Offloading needs zero_stage=1 or more.
     With 3, it also moves idle parameters to main memory."""

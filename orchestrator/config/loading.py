@@ -38,6 +38,7 @@ from orchestrator.config.given import (
 )
 from orchestrator.config.inherited import as_written, plain_settings
 from orchestrator.config.job_files import missing_warnings, upload_warnings
+from orchestrator.config.local_checks import with_fp8_allowed
 from orchestrator.config.named_parts import allow_named, allow_remembered
 from orchestrator.config.new_architecture import with_architecture
 from orchestrator.config.pretrained import check_generic, with_known_splits, with_pretrained
@@ -110,6 +111,7 @@ def load(
     _allow_parts(config, sources, of_others)
     check_generic(config.model)
     config = with_known_splits(config)
+    config = with_fp8_allowed(config, merged(sources))
     check(config)
     for note in _replaced_by_adapter(config, with_whole_values(merged(sources), defaults)):
         (warn or sys.stderr.write)(f"tessera: warning: {note.sentence}.\n")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import multiprocessing
+from collections.abc import Collection
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.local_config import SPLITS, LocalConfig
@@ -68,17 +70,26 @@ def check_local(config: RunConfig) -> None:
 def _check_fp8(config: RunConfig, found: dict[str, LocalConfig]) -> None:
     """A twin allows for its own rounding, and FP8 moves a stage's gradient about as far as one in bf16 tolerates."""
     in_fp8 = [key for key, local in found.items() if local.dtype == "fp8"]
-    if not in_fp8 or config.serve.only:
+    if not in_fp8 or not config.trains:
         return
     for key in in_fp8:
         if found[key].device == "mps":
             raise ConfigError(f"Apple's GPU cannot multiply in FP8: set {key}.dtype=auto.")
-    may_be_mixed = len(in_fp8) < len(found) or config.mesh.has_ticket or config.mesh.hosted
-    if may_be_mixed and config.layout.stages > 1 and config.consensus.check_share:
+    may_be_mixed = len(in_fp8) < len(found) or config.mesh.has_ticket or not config.site.starts_all
+    if may_be_mixed and config.layout.stages > 1 and config.consensus.check_share and not config.consensus.allows_fp8:
         raise ConfigError(
             f"Replicas of another type could take the rounding of {in_fp8[0]}.dtype=fp8 for wrong work: set "
-            f"{in_fp8[0]}.dtype=auto, or start the run with consensus.check_share=0."
+            f"{in_fp8[0]}.dtype=auto, or start the run with consensus.allows_fp8=true."
         )
+
+
+def with_fp8_allowed(config: RunConfig, given: Collection[str]) -> RunConfig:
+    """Return the config with checks that tolerate the FP8 of its own participants, since guests may come later."""
+    if "consensus.allows_fp8" in given or config.mesh.has_ticket or not config.trains:
+        return config
+    if all(local.dtype != "fp8" for local in variants(config.local).values()):
+        return config
+    return replace(config, consensus=replace(config.consensus, allows_fp8=True))
 
 
 def check_deepspeed(local: LocalConfig) -> None:

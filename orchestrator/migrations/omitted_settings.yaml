@@ -57,7 +57,7 @@ local.overrides[]: {
   compile: null, deepspeed: null, ignore_memory_estimate: null, expert_parallel: null, context_parallel: null,
 }
 consensus: {
-  liars: 0, check_share: 0.0,
+  liars: 0, check_share: 0.0, allows_fp8: false,
 }
 codec: {
   name: quantized, forward: int8, backward: int8, block_size: 64, ratio: 16.0, dtype: model, overrides: [],

@@ -27,7 +27,7 @@ from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
 from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.shared.step_state import StepContext
-from actors.steps.shared.verdict import differs, distance, is_signed, signed
+from actors.steps.shared.verdict import FP8_SPREAD, differs, distance, is_signed, signed
 
 # Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.
 MAX_OPEN = 16
@@ -255,16 +255,17 @@ class Twin(Part):
         if task is None or task.request is None:
             return
         own = [row.astype("<f4").tobytes() for row in event.own]
+        least = FP8_SPREAD if self._context.setup.consensus.allows_fp8 else 0.0
         if task.request.perturbed:
             spreads = [distance(finding.own, own[answer.is_gradient]) for answer, finding in task.findings]
-            self._answer(task, spreads)
+            self._answer(task, [max(spread, least) for spread in spreads])
             return
         me = self._context.me.peer_id
         seed = task.order.seed
         for way, answer in sorted(task.answers.items()):
             claimed = event.claimed[int(way)].astype("<f4").tobytes()
             task.findings.append(
-                (answer, TwinFinding(me, digest(answer), seed, claimed, own[way], 0.0, task.inner_steps))
+                (answer, TwinFinding(me, digest(answer), seed, claimed, own[way], least, task.inner_steps))
             )
         is_suspicious = any(differs(*one) for one in task.findings)
         if is_suspicious and task.may_swap:
@@ -275,7 +276,7 @@ class Twin(Part):
         elif is_suspicious:
             self._request(task, replace(task.request, perturbed=True))
         else:
-            self._answer(task, [0.0] * len(task.findings))
+            self._answer(task, [least] * len(task.findings))
 
     def _answer(self, task: _Task, spreads: list[float] | None = None, *, other_inputs: bool = False) -> None:
         """End a check. A result without a finite spread, as in a run that diverges, says nothing."""

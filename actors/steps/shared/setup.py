@@ -36,6 +36,8 @@ class ConsensusConfig:
     check_share: Annotated[float, Interval(ge=0, le=1)] = 0.02
     """The fraction of a member's passes that another replica computes again. Of three or more replicas, a wrong one is
     removed. Two that keep disagreeing end a closed run."""
+    allows_fp8: bool = False
+    """Whether checks tolerate FP8's rounding. `local.dtype=fp8` sets it."""
 
 
 UNCHECKED = ConsensusConfig(check_share=0.0)

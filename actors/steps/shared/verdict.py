@@ -35,6 +35,9 @@ LOCAL_FACTOR = 10.0
 
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
+FP8_SPREAD = 0.17
+"""The least spread of a finding with `consensus.allows_fp8`. A twin of another type cannot measure FP8's rounding,
+which has moved the input gradient of a stage of SmolLM2-135M by up to this much."""
 STEPS_APART = 2
 """In old evidence, a twin's inner steps may differ from the member's by this many, and a quarter."""
 

@@ -31,10 +31,11 @@ from tests.worlds.trace import Trace
 pytestmark = pytest.mark.slow
 
 
-def checked(layout, share=0.5, liar="", lie=None, liars=1, seed=0, **changes) -> StepWorld:
+def checked(layout, share=0.5, liar="", lie=None, liars=1, seed=0, allows_fp8=False, **changes) -> StepWorld:
     """A world in which `liar` lies from step 1 on. A liar that has `meddle` changes the effects instead."""
     settings = {"steps": 5, "validate_every": 0, "rebalance": False, **changes}
-    world = StepWorld(seed, layout, trace=Trace(), liar=liar, consensus=ConsensusConfig(liars, share), **settings)
+    consensus = ConsensusConfig(liars, share, allows_fp8)
+    world = StepWorld(seed, layout, trace=Trace(), liar=liar, consensus=consensus, **settings)
     world.run(MAX_BUILD_S)
     if lie is not None:
         places = [(one, int(one[1]), int(one[3])) for one in names_of(layout)]
@@ -105,6 +106,16 @@ def test_with_two_replicas_all_members_are_told_and_nobody_is_removed() -> None:
     told = {name for _, name, kind, text in world.said if kind == "work-disputed" and "s1r0 and s1r1" in text}
     assert told == set(names_of((2, 2)))
     assert world.notes["work-disputed"] <= 2 * len(told), "each is told of each of the two once"
+
+
+@pytest.mark.parametrize(
+    ("allows_fp8", "factor", "is_removed"), [(False, 1.3, True), (True, 1.3, False), (True, -1.0, True)]
+)
+def test_a_run_that_allows_for_fp8_tolerates_its_rounding_but_no_more(allows_fp8, factor, is_removed) -> None:
+    world = checked((1, 3), 1.0, "s1r1", allows_fp8=allows_fp8, steps=20)
+    world.shards.engines[world.named("s1r1").peer].passes.distort = lambda values, _: values * np.float32(factor)
+    assert convicted(world) == ["s1r1"] * is_removed
+    assert not world.notes["work-disputed"]
 
 
 def test_a_twin_that_invents_findings_convicts_nobody() -> None:
