@@ -13,10 +13,12 @@ import transformers
 from torch import Tensor
 
 from benchmarks.local.comparison import PLAIN_RECIPE, WHOLE_MODEL
+from benchmarks.local.engine_rank import EngineRank
 from benchmarks.local.workloads import Workload
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from sharding.measurement.device import peak_memory
+from sharding.optimizers.host_kernels import prepare_updates
 from sharding.zero.heap import keep_heap, return_freed_memory
 
 
@@ -68,6 +70,8 @@ class MeasuredRank:
     def timed_step(self) -> tuple[float, float, float]:
         """Return the loss of the next step, its elapsed time, and this process's processor time."""
         keep_heap()
+        if isinstance(self._rank, EngineRank):
+            prepare_updates(self._rank.engine.device, self._rank.engine.gradient_length)  # as a cluster's shard does
         samples_MBT = self._samples()
         dist.barrier()
         began = time.perf_counter()

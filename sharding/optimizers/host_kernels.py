@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
+from sharding.plan.memory import COMPILED_FROM
+
 log = logging.getLogger("tessera.shards")
 
 
@@ -20,6 +22,12 @@ def load_host_kernels() -> Any:
         log.warning("Numba cannot compile the update, so NumPy computes it, more slowly: %s", error)
         return None
     return host_loops
+
+
+def prepare_updates(device: str, values: int) -> None:
+    """Load the compiled loops if a rank that updates this many values on this device gains by them."""
+    if device == "cpu" and values >= COMPILED_FROM:
+        load_host_kernels()
 
 
 def host_kernels(values: Tensor) -> Any:

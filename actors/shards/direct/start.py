@@ -13,8 +13,7 @@ from actors.shards.direct.rank import DirectRank
 from actors.steps.shared.endpoints import Endpoint
 from actors.transport.connections.address import is_loopback
 from sharding.engine.engine import StageEngine
-from sharding.optimizers.host_kernels import load_host_kernels
-from sharding.plan.memory import COMPILED_FROM
+from sharding.optimizers.host_kernels import prepare_updates
 
 TRANSFER_TIMEOUTS = 0.5
 """A transfer's deadline is shorter than those of the protocol, so that its report names the right peer."""
@@ -41,8 +40,7 @@ def start_links(
     assert spec.direct is not None
     if engine.device not in ("cpu", "cuda"):
         raise OSError(f"torch cannot send from the device {engine.device}")
-    if engine.device == "cpu" and engine.gradient_length >= COMPILED_FROM:
-        load_host_kernels()
+    prepare_updates(engine.device, engine.gradient_length)
     timeout_s = TRANSFER_TIMEOUTS * MIN_TIMEOUT_S[spec.profile]
     access = spec.direct
     settings = RankSettings(access.host, endpoint.secret, access.peer_id, engine.device, timeout_s, gloo_interfaces)

@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from sharding.engine import accumulator, rank_parts, redistribution
+from sharding.engine import accumulator, gradient_buckets, rank_parts, redistribution
 from sharding.engine.accumulator import LEAST_MEMORY, Accumulator
 from sharding.parallel import collectives
 from sharding.parallel.group import RankGroup
@@ -30,7 +30,7 @@ PARTS = {
 def on(world_size: int, monkeypatch: pytest.MonkeyPatch) -> ThreadRanks:
     """Return ranks whose collectives accumulators use."""
     ranks = ThreadRanks(world_size)
-    for module in (accumulator, collectives, rank_parts, redistribution):
+    for module in (accumulator, collectives, gradient_buckets, rank_parts, redistribution):
         monkeypatch.setattr(module, "dist", ranks)
     return ranks
 
