@@ -218,7 +218,8 @@ class StageEngine(Engine):
         # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
         accelerator(self.device).release_cache()
         zero_group = getattr(self._optimizer, "dp_process_group", None)
-        connect_groups((*self._ranks.process_groups, zero_group), self.device)
+        exchanging = (self._ranks.context.processes, self._ranks.expert.processes)
+        connect_groups((*self._ranks.process_groups, zero_group), exchanging, self.device)
         # From here on, the memory that the GPU reports as free is there for gradients and activations.
         self._set_up_gradient_sums(stage)
         self._set_up_passes(stage)

@@ -128,20 +128,25 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str, *, span
         vars(groups)["_WORLD_GROUP"] = dist.group.WORLD
 
 
-def connect_groups(groups: Iterable[dist.ProcessGroup | None], device: str) -> None:
+def connect_groups(
+    groups: Iterable[dist.ProcessGroup | None], exchanging: Iterable[dist.ProcessGroup | None], device: str
+) -> None:
     """Let NCCL take its memory now, so that what a card then reports as free stays free. A collective call.
 
     NCCL connects a group in its first call, and each pair of ranks in their first all-to-all, outside torch's cache.
     The size of that call does not matter: the first message to a peer connects all of that peer's channels.
 
     groups: those that the shard will use, in the same order on all ranks. None stands for that of all ranks.
+    exchanging: those of them in which each rank sends to each, besides that of all ranks.
     """
     if not dist.is_initialized() or dist.get_backend() != "nccl":
         return
     values = torch.zeros(dist.get_world_size(), device=device)
     for group in groups:
         dist.all_reduce(values, group=group)
-    dist.all_to_all_single(torch.empty_like(values), values)
+    for group in dict.fromkeys((None, *exchanging)):
+        own = values[: dist.get_world_size(group)]
+        dist.all_to_all_single(torch.empty_like(own), own, group=group)
     accelerator(device).synchronize()
 
 

@@ -168,7 +168,10 @@ class _Trial:
         ]
         groups = [TensorParallelGroup(rank, TRIED_WEIGHTS) for rank in range(len(TRIED_WEIGHTS))]
         values = dict(whole.named_parameters())
-        ranks = {group: self._built(number, sublayers, group, values) for group in groups}
+        try:
+            ranks = {group: self._built(number, sublayers, group, values) for group in groups}
+        except Exception:  # the model still trains, and tensor parallelism splits it matrix by matrix
+            return {}
         found = {}
         for sublayer in (*(sublayer for sublayer in sublayers if not sublayer.experts), *_blocks(planned)):
             terms = _Terms(whole, ranks, sublayer)
