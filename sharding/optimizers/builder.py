@@ -50,7 +50,7 @@ def build_optimizer(
 
 def has_values(parameter: nn.Parameter) -> bool:
     """Whether a parameter has elements, even if ZeRO 3 has partitioned them. Another rank's expert has none."""
-    return bool(getattr(parameter, "ds_numel", parameter.numel()))
+    return bool(parameter.ds_numel if hasattr(parameter, "ds_numel") else parameter.numel())
 
 
 def build_whole_optimizer(

@@ -53,8 +53,8 @@ class _StackedLinear(nn.Module):
         self.weight = _stack(linear.weight, replicas)
         self.bias = None if linear.bias is None else _stack(linear.bias, replicas)
 
-    def forward(self, x_BTI: Tensor, *_: None) -> Tensor:
-        """A head is also given labels and an objective, which are None when it computes logits."""
+    def forward(self, x_BTI: Tensor, *_: None, is_distilled: bool = False) -> Tensor:
+        """A head is also given the arguments of a loss, which a trial leaves out to get the logits."""
         y_RNO = torch.bmm(x_BTI.reshape(len(self.weight), -1, x_BTI.shape[-1]), self.weight.mT)
         if self.bias is not None:
             y_RNO = y_RNO + self.bias[:, None]

@@ -26,7 +26,7 @@ def mapped(at: int, start: int, numel: int, group: int = 0) -> Any:
         lp_fragment_address=SimpleNamespace(start=start, numel=numel),
         param_group_index=group,
     )
-    return SimpleNamespace(_hp_mapping=mapping)
+    return SimpleNamespace(_hp_mapping=mapping, numel=lambda: start + numel)
 
 
 def test_a_fragment_is_a_view_of_master_weights_and_parameter() -> None:
@@ -44,7 +44,11 @@ def test_a_fragment_is_a_view_of_master_weights_and_parameter() -> None:
 @pytest.mark.parametrize("masters", ["single_partition_of_fp32_groups", "fp32_groups_flat_partition"])
 def test_zero_1_and_2_map_this_ranks_part_of_a_group(masters: str) -> None:
     matrices, vectors = floats(*range(8)), floats(*range(4))
-    parameters = {"w": mapped(0, 3, 5), "v": mapped(1, 0, 3, group=1), "elsewhere": SimpleNamespace(_hp_mapping=None)}
+    parameters = {
+        "w": mapped(0, 3, 5),
+        "v": mapped(1, 0, 3, group=1),
+        "elsewhere": SimpleNamespace(_hp_mapping=None, numel=lambda: 2),
+    }
     found = find_fragments(parameters, SimpleNamespace(**{masters: [matrices, vectors]}))
     assert places(found) == {"w": (0, 3, 5), "v": (1, 0, 3)}
     assert found["w"].master is matrices and found["v"].master is vectors

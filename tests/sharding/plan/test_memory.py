@@ -45,7 +45,8 @@ MEASURED: list[tuple[dict[str, Any], Microbatches, int, int]] = [
 def test_the_estimate_is_close_to_what_processes_have_needed(
     settings: dict[str, Any], work: Microbatches, stages: int, mebibytes: int
 ) -> None:
-    found = estimated(LocalConfig(**settings), work, stages)
+    exporting = Duties(may_get_replicas=True)  # the measured processes have exported their gradients
+    found = estimated(LocalConfig(**settings), work, stages, duties=exporting)
     assert (found.machine.total - IMPORTS) / 2**20 == pytest.approx(mebibytes, rel=0.1)
     assert found.gpu.total == 0
 
