@@ -13,6 +13,8 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any, Self
 
+from benchmarks.testbed.forks import forks_with
+
 DEADLINE_S = 600.0
 """The longest wait for an answer."""
 FAMILIES = ("llama", "gemma3", "qwen3_moe", "deepseek_v3")
@@ -40,10 +42,10 @@ class RankProcesses:
     """
 
     def __init__(self, build: Callable[..., Any], arguments: Sequence[Any], ranks: int, device: str = "cpu") -> None:
-        context: Any = multiprocessing.get_context("forkserver" if device == "cpu" else "spawn")
+        context: Any = multiprocessing.get_context("spawn")
         if device == "cpu":
             os.environ["DS_ACCELERATOR"] = "cpu"
-            context.set_forkserver_preload(list(PRELOADED))
+            context = forks_with(PRELOADED)
         self._folder = tempfile.TemporaryDirectory(prefix="tessera-ranks-")
         rendezvous = str(Path(self._folder.name, "rendezvous"))
         self._connections: list[Connection[Any, Any]] = []

@@ -9,6 +9,7 @@ import traceback
 from multiprocessing.connection import wait
 
 from benchmarks.devices.pretended_gpu import Card, change_card
+from benchmarks.testbed.forks import forks_with
 
 PRELOADED = "tests.sharding.gpu.preloaded"
 TIMEOUT_S = 900
@@ -20,8 +21,7 @@ class RankError(Exception):
 
 def on_gpus(function, *arguments, ranks=1, card=Card()):  # noqa: B008
     """Return `function(gpu, rank, rendezvous, *arguments)` of each rank. Each sees one card, as under Ray."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([PRELOADED])
+    context = forks_with([PRELOADED])
     with tempfile.TemporaryDirectory() as folder:
         processes, waiting, results = [], {}, {}
         for rank in range(ranks):
