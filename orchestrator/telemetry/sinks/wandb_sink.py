@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import os
@@ -138,6 +139,7 @@ class WandbSink(TrackerSink):
 
     def _finish(self, curves: Curves) -> None:
         self._run.finish(exit_code=int(self._outcome == "failed"))
+        atexit.register(_ignore_lost_service)  # it runs before wandb's own hook, which was registered earlier
         if self._first_step is not None:
             curves.complete_files = [path.parent.name for path in self._offline_files(curves)]
 
@@ -167,6 +169,21 @@ def _remove_exit_hook() -> None:
         import wandb
 
         wandb.teardown()
+
+
+def _ignore_lost_service() -> None:
+    """Keep wandb's exit hook from printing a traceback if its service has ended after the last step.
+
+    wandb is not released at that step, because that would also end the runs of the user's own program.
+    """
+    report = sys.unraisablehook
+
+    def report_others(failure: sys.UnraisableHookArgs) -> None:
+        is_from_wandb = "teardown_atexit" in (failure.err_msg or "")
+        if not (is_from_wandb and isinstance(failure.exc_value, ConnectionError)):
+            report(failure)
+
+    sys.unraisablehook = report_others
 
 
 def end_service() -> None:

@@ -208,6 +208,14 @@ def test_a_signal_to_the_process_of_wandb_loses_no_step(tmp_path, number):
 
 
 @pytest.mark.slow
+def test_a_process_of_wandb_that_ends_after_the_last_step_leaves_no_traceback(tmp_path):
+    end = "for service in psutil.Process().children(): service.kill(); service.wait()"
+    done = run_program(tmp_path / "a", f"start(folder, RECORDS[:3])\n{end}")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert [row["step"] for row in offline_rows(tmp_path)] == [0, 1, 2]
+
+
+@pytest.mark.slow
 def test_the_next_start_adds_what_a_kill_of_everything_has_lost(tmp_path):
     run_program(tmp_path / "a", SIGNALLED.format(number=int(signal.SIGKILL)) + "os._exit(9)")
     assert len(offline_rows(tmp_path)) < 300
