@@ -15,8 +15,8 @@ from statistics import median
 from actors.interface.status import Event
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
+from orchestrator.ledger.ledger_file import read_ledger
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import Recorder
 from tests.orchestrator.audit.verification.signed_run import SignedRun

@@ -29,8 +29,8 @@ from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
 from benchmarks.testbed.netlab.nat import PORT_RESTRICTED
 from benchmarks.testbed.netlab.router import SiteConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.run.local.ray_privacy import private_environment
-from orchestrator.telemetry.ledger.ledger_file import Ledger
 
 RUN = "open"
 SHARDS_PORT = 8000

@@ -26,8 +26,8 @@ from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.slurm.job import SlurmError, is_running, requeue
 from orchestrator.telemetry.incidents.incident import all_names
-from orchestrator.telemetry.ledger.cuts import first_era
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.eras import first_era
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.trustees.members import member_key
 from orchestrator.trustees.owner_hooks import owner_key
 

@@ -56,7 +56,7 @@ from orchestrator.migrations.rosters import former_defaults, has_former_defaults
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.config import tracker_defaults
-from orchestrator.telemetry.ledger.genesis import settings_hash
+from orchestrator.telemetry.records.genesis import settings_hash
 from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS, adapted_matrices
 from sharding.pretrained.adapters import Adapter, is_adapter_source

@@ -21,9 +21,9 @@ from actors.steps.shared.setup import ConsensusConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig, CheckpointSettings
 from orchestrator.config.public import PublicConfig
+from orchestrator.config.shares import SharesConfig
 from orchestrator.data.config import DataConfig, DataSettings
 from orchestrator.telemetry.config import TelemetryConfig, TelemetrySettings
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from sharding.codecs.preparation import codec_steps
 from sharding.config import (
     AveragingConfig,

@@ -20,7 +20,7 @@ from orchestrator.open_run.public_page.writer import PageWriter
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import report_folder
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 class DoorAndPage(Feature):

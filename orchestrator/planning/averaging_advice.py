@@ -10,7 +10,7 @@ from actors.run_events.driver import SlowAveraging
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.features.feature import Feature
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 # Of a run's time: above the first the run says so, and the advice aims at the second.
 MOST_SHARE = 0.2

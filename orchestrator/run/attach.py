@@ -25,8 +25,8 @@ from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.run.participants.report import ReportOpener
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
+from orchestrator.telemetry.records.run_records import records_class
 
 ANSWER_S = 60.0
 """The time that the participants have to answer. Ray needs a part of it to restart one that was killed."""
@@ -78,7 +78,7 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
         opener = sink.opener if isinstance(sink, PackedOpener) else sink
         assert isinstance(opener, ReportOpener), "the launcher gives one to every participant"
         try:
-            genesis = Ledger(Path(opener.folder)).genesis
+            genesis = records_class().genesis_in(Path(opener.folder))
         except LedgerError:
             raise _refusal(note, f"its records are missing from {opener.folder}. Put that folder back") from None
         keep_local_cluster(note.address)

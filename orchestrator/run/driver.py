@@ -121,7 +121,7 @@ from orchestrator.run.preparation.unset_choices import with_choices
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.history import carry_history
 
 MAX_LAUNCHES = 3

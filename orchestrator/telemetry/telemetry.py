@@ -25,8 +25,8 @@ from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_for
-from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.profile.bottleneck import codec_of
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage, Panel

@@ -24,7 +24,7 @@ from orchestrator.config.loading import config_hash
 from orchestrator.config.roster import Sealing
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.trustees.key_folder import KeyFolder, local_keys, own_public_key, played_key, played_keys
 from orchestrator.trustees.rules import Policy
 from orchestrator.trustees.service import Trustee, answering

@@ -30,8 +30,8 @@ from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import checked_name
 from checkpoint.storage.written_paths import UnusableFolderError
-from orchestrator.artifacts.proofs.proven_run import Checker, DecisionChain
-from orchestrator.telemetry.ledger.genesis import Genesis, fingerprint
+from orchestrator.ledger.proofs.proven_run import Checker, DecisionChain
+from orchestrator.telemetry.records.genesis import Genesis, fingerprint
 from sharding.config import LayoutConfig, ModelConfig
 from sharding.plan.layer_shares import LayerShares
 

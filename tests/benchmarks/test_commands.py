@@ -14,7 +14,7 @@ from benchmarks.commands import terminal
 from benchmarks.commands.command import ENDLESS, PARTS
 from benchmarks.commands.records import MICROBATCHES, write_training
 from orchestrator.cli.main import main
-from orchestrator.telemetry.ledger.decision_lines import LineReader
+from orchestrator.ledger.decision_lines import LineReader
 from tests.system.commands.ended import all_commands
 
 

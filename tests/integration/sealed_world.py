@@ -13,7 +13,7 @@ from actors.transport.security.identity import Owner
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.telemetry.ledger.genesis import Genesis, settings_hash
+from orchestrator.telemetry.records.genesis import Genesis, settings_hash
 from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.rules import Policy

@@ -29,7 +29,7 @@ from orchestrator.club.people import routine
 from orchestrator.club.people.governance import RESTORED, Governance
 from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.config.run_config import ConfigError
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.trustees.stored_runs import GENESIS
 from tests.integration.club_world import (
     admit,

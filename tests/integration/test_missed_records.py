@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from actors.club.decision_archive import TURN_S
-from orchestrator.artifacts.proofs import proven_run
 from orchestrator.audit.verification.contributions import contributions
 from orchestrator.club.folder.missed_records import MissedDecisions
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.proofs import proven_run
 from orchestrator.telemetry.incidents.waiting import waiting_for
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.worlds.runtime.club import ClubWorld, club_spec

@@ -10,8 +10,8 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.run.reference.routes import decided_routes, recorded_routes
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from tests.releases.conftest import only
 
 pytestmark = only("flowing")

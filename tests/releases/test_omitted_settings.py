@@ -7,11 +7,11 @@ import yaml
 
 from orchestrator.config.loading import as_yaml, config_hash, from_yaml, shared_values
 from orchestrator.config.settings import config_fields
+from orchestrator.ledger.cuts import is_same_training
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.migrations.stored_settings import ALWAYS_HASHED, as_hashed, completed_sections, omitted
 from orchestrator.run.participants.run_settings import flat, shared_meaning, shared_settings
-from orchestrator.telemetry.ledger.cuts import is_same_training
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from tests.orchestrator.config.resolved import load_resolved
 from tests.releases.conftest import FOLDER, UP_TO_0_12
 

@@ -17,6 +17,7 @@ from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
 from orchestrator.config.paths import with_absolute_paths
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
@@ -28,7 +29,6 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.plan.steering import History
 from tests.orchestrator.open_run.admission.test_service import opened, status_of
 from tests.orchestrator.open_run.public_page.open_run import OpenRun

@@ -21,10 +21,10 @@ from actors.steps.shared.effects import LoadSnapshot
 from actors.steps.shared.events import StateRestored
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from orchestrator.cli.main import main
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.site_tickets import site_specs
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
 from tests.releases.clubs import state_home

@@ -15,11 +15,11 @@ from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.driver import SettingChanged
 from checkpoint.states.state_file import open_state
 from orchestrator.cli.main import main
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.last_join import last_join
-from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.model.sampling import GREEDY
 from tests.releases.clubs import state_home

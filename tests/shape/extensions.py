@@ -16,6 +16,7 @@ EXTENSIONS = (
     "orchestrator.audit",
     "orchestrator.club",
     "orchestrator.inference",
+    "orchestrator.ledger",
     "orchestrator.lessons",
     "orchestrator.open_run",
     "orchestrator.planning",

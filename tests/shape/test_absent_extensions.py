@@ -25,6 +25,11 @@ PLAIN_TRAINING = f"""
 import pathlib, sys
 sys.path.insert(0, {str(ROOT)!r})
 import tessera
+from dataclasses import replace
+from actors.transport.security.identity import Owner
+from orchestrator.run.participants.founding import genesis_of
+from orchestrator.run.participants.report import ReportOpener
+from orchestrator.telemetry.records.run_records import LEDGER, records_class
 pathlib.Path("text.txt").write_text("".join(f"{{number}} is a number.\\n" for number in range(900)))
 tessera.testing.simulate({{
     "model": {{"hidden_size": 16, "num_layers": 2, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 16}},
@@ -95,6 +100,27 @@ def test_a_sealed_part_is_never_written_plain(tmp_path, no_extensions):
         save(store, CheckpointId(0, 5), seal=terms)
     assert not list(tmp_path.rglob("*.distcp"))
     assert_restores(store, save(store, CheckpointId(0, 6)))
+
+
+def test_a_report_without_a_ledger_keeps_the_genesis_for_the_next_driver(tmp_path, no_extensions):
+    config = load(None, ["run_id=first"])
+    genesis = genesis_of(config, (), Owner.load_or_create(tmp_path / "owner").ca_pem, "")
+    folder = tmp_path / "report"
+    no_extensions()
+    telemetry = ReportOpener(config, "", str(folder))()
+    telemetry.begin(genesis)
+    telemetry.finish("stopped")
+    assert not telemetry.report_problem and not (folder / LEDGER).exists()
+    assert records_class().genesis_in(folder).config_hash == genesis.config_hash
+    records = records_class()(folder, resume=True)
+    assert not records.is_of_other_run(genesis)
+    restarted = genesis_of(load(None, ["run_id=first", "layout.replicas=3"]), (), genesis.authority.encode(), "")
+    assert records.is_of_other_run(restarted) and records.make_room_for(restarted)
+    assert not records.make_room_for(replace(restarted, run_id="second"))
+
+    (folder / LEDGER).touch()
+    with pytest.raises(MissingExtensionError, match=r"The ledger .* needs an extension"):
+        records_class().decisions_in(folder)
 
 
 @pytest.mark.slow

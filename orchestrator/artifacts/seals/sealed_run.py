@@ -23,7 +23,7 @@ from orchestrator.artifacts.seals.doubts import own_public_key
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.roster import ROSTER, Sealing, read_roster
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from sharding.extensions import Hook
 
 TRUSTEES = "checkpoint.trustees"

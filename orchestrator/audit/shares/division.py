@@ -14,9 +14,9 @@ from pydantic import TypeAdapter, ValidationError
 
 from orchestrator.audit.shares.lineage import CountedRun
 from orchestrator.audit.verification.contributions import parameters_of
+from orchestrator.config.shares import SharesConfig
 from orchestrator.migrations.stored_settings import as_hashed
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 from sharding.config import ModelConfig
 from sharding.plan.presets import embedding_parameters
 

@@ -9,12 +9,12 @@ from itertools import takewhile
 
 from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.proofs.proven_run import follow
 from orchestrator.audit.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.audit.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.audit.verification.served_tokens import Members, Served, members_of, served_tokens
 from orchestrator.environment.output.ranges import Ranges
+from orchestrator.ledger.proofs.proven_run import follow
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.audit.shares.lineage import CountedRun
 from orchestrator.audit.verification.served_tokens import KeyUsage
 from orchestrator.config.job_files import check_outside_job
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.records.genesis import RunIdentity
 
 MAX_BYTES = 256 << 20
 FIGURES = ("requests", "prompt_tokens", "completion_tokens")

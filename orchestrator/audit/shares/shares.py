@@ -25,11 +25,11 @@ from orchestrator.audit.shares.period import Counted, read_counted, save_stateme
 from orchestrator.audit.shares.statement import Statement, disputes_of
 from orchestrator.audit.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.audit.verification.progress import reading_progress
+from orchestrator.config.shares import SharesConfig
 from orchestrator.data.formats.encodings import as_utf8
+from orchestrator.ledger.ledger_file import NAME
 from orchestrator.telemetry.config import TelemetryConfig
-from orchestrator.telemetry.ledger.genesis import LedgerError
-from orchestrator.telemetry.ledger.ledger_file import NAME
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.telemetry.records.genesis import LedgerError
 from orchestrator.telemetry.report_folders import folder_of_run
 
 NOTABLE = 0.01

@@ -27,10 +27,10 @@ from orchestrator.audit.shares.lineage import CountedRun, Lineage, ranges_text
 from orchestrator.audit.shares.period import Counted
 from orchestrator.audit.verification.served_tokens import KeyUsage, merged_usage
 from orchestrator.audit.verification.tables import MAX_SHOWN, keys_text, usage_table
+from orchestrator.config.shares import SharesConfig
 from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.environment.output.plain_names import spreadsheet_text, visible
-from orchestrator.telemetry.ledger.ledger_file import NAME
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.ledger.ledger_file import NAME
 
 ONE = Decimal("1.000000000")
 """The shares of a CSV file are rounded so that their digits add up to this."""

@@ -26,12 +26,11 @@ from orchestrator.artifacts.saved.places import nearby
 from orchestrator.audit.verification.served_tokens import LEDGERS
 from orchestrator.config.loading import config_hash, from_yaml
 from orchestrator.environment.output.files import Journal, placed_lines
+from orchestrator.ledger.cuts import CUTS
+from orchestrator.ledger.ledger_file import NAME, Ledger
+from orchestrator.ledger.parts import merged
 from orchestrator.migrations.stored_settings import as_hashed
-from orchestrator.telemetry.ledger.cuts import CUTS
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint
-from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger
-from orchestrator.telemetry.ledger.parts import merged
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIdentity, fingerprint
 from orchestrator.telemetry.report_folders import REBUILT
 
 FIRST_EVENTS = 200

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.migrations.whole_decisions import may_have_own_receipts
-from orchestrator.artifacts.proofs.proven_run import ProvenRun
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.ledger.proofs.proven_run import ProvenRun
+from orchestrator.telemetry.records.genesis import Genesis
 from sharding.config import ModelConfig
 from sharding.plan.partition import partition, stage_parameters
 

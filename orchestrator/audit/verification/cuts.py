@@ -14,21 +14,14 @@ from typing import Any
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.timeline import timeline_of
-from orchestrator.artifacts.proofs.proven_run import ProvenRun, follow
 from orchestrator.audit.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.environment.output.ranges import Ranges
-from orchestrator.telemetry.ledger.cuts import (
-    CUTS,
-    begins_training,
-    earlier_runs,
-    first_commit,
-    first_era,
-    first_timeline,
-    resumed_timeline,
-)
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.ledger.cuts import CUTS, begins_training, earlier_runs, first_commit, first_timeline, resumed_timeline
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.proofs.proven_run import ProvenRun, follow
+from orchestrator.telemetry.records.eras import first_era
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 from orchestrator.telemetry.report.step_series import MAX_GAPS
 
 

@@ -18,11 +18,11 @@ from actors.interface.tallies import Row, Tally, TallyBook, Witness
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import is_signed
-from orchestrator.artifacts.proofs.proven_run import ProvenRun
 from orchestrator.audit.verification.people import people_of
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger
-from orchestrator.telemetry.ledger.serving_file import PATTERN, RunIdentity, read_serving
+from orchestrator.ledger.ledger_file import NAME, Ledger
+from orchestrator.ledger.proofs.proven_run import ProvenRun
+from orchestrator.ledger.serving_file import PATTERN, read_serving
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIdentity
 
 LEDGERS = f"{Path(NAME).stem}*{Path(NAME).suffix}"
 """A run id that is used again leaves the earlier ledgers under numbered names."""

@@ -11,8 +11,6 @@ from typing import Any
 
 from rich.console import Console
 
-from orchestrator.artifacts.proofs.convictions import unproven
-from orchestrator.artifacts.proofs.proven_run import ProvenRun, follow
 from orchestrator.audit.verification.contributions import Contribution
 from orchestrator.audit.verification.cuts import ProvenTraining
 from orchestrator.audit.verification.progress import reading_progress
@@ -21,8 +19,10 @@ from orchestrator.audit.verification.served_tokens import Served, members_of, se
 from orchestrator.audit.verification.tables import MAX_SHOWN, served_table, usage_table, work_table
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.ranges import Ranges
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint
-from orchestrator.telemetry.ledger.parts import LedgerParts
+from orchestrator.ledger.parts import LedgerParts
+from orchestrator.ledger.proofs.convictions import unproven
+from orchestrator.ledger.proofs.proven_run import ProvenRun, follow
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.telemetry.report_folders import REBUILT, folder_of_run
 
 

@@ -14,9 +14,9 @@ from actors.club.decision_archive import pages_among
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.missed_records import LOOK_S, MissedDecisions, files_by_run
-from orchestrator.telemetry.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
+from orchestrator.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
+from orchestrator.ledger.ledger_file import NAME, Ledger, LedgerFile
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 from orchestrator.trustees.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.telemetry")

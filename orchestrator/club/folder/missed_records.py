@@ -20,15 +20,14 @@ from checkpoint import mailbox
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.proofs.proven_run import DecisionChain, follow, proofs_of
 from orchestrator.audit.verification.progress import Shown, not_shown
 from orchestrator.audit.verification.served_tokens import members_of, why_invalid
 from orchestrator.config.run_config import RunConfig
+from orchestrator.ledger import serving_file
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.proofs.proven_run import DecisionChain, follow, proofs_of
 from orchestrator.run.participants.report import report_folder
-from orchestrator.telemetry.ledger import serving_file
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIdentity
 from orchestrator.trustees.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.telemetry")

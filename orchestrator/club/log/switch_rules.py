@@ -21,7 +21,7 @@ from orchestrator.club.log.changes import CutAnew, SignCuts, SwitchCut
 from orchestrator.club.log.run_rules import commit_of
 from orchestrator.club.log.state import ClubState, signed_notice
 from orchestrator.config.roster import voters_of
-from orchestrator.telemetry.ledger.genesis import fingerprint
+from orchestrator.telemetry.records.genesis import fingerprint
 from orchestrator.trustees.members import FURTHER_MACHINE
 from orchestrator.trustees.stored_runs import endorsement_text
 

@@ -16,7 +16,8 @@ from actors.transport.security.identity import Owner
 from orchestrator.inference.answering.participant_calls import ANSWER_S, Actors, answer_of
 from orchestrator.inference.answering.run_keys import signed_keys
 from orchestrator.inference.gateway.keys import KeyFile
-from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.ledger.serving_file import add_tallies
+from orchestrator.telemetry.records.genesis import RunIdentity
 
 log = logging.getLogger("tessera.gateway")
 INTERVAL_S = 2.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from orchestrator.config.run_config import RunConfig
 from orchestrator.inference.answering.run_gateway import RunGateway
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 class Gateway(Feature):

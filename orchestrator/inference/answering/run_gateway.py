@@ -50,8 +50,7 @@ from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.inference.gateway.server import Gateway, Offer
 from orchestrator.inference.gateway.vocabulary import Vocabulary, sampling_defaults
 from orchestrator.inference.serving.client import MeshModel
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.records.genesis import Genesis, RunIdentity
 from orchestrator.trustees.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.gateway")

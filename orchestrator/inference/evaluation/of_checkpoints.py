@@ -25,7 +25,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import PROGRAM, EvaluationProcesses, Job, check_tasks
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.telemetry.incidents.evaluations import CheckpointsNotEvaluated, EvaluationFailed
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from sharding.limits import total_memory
 from sharding.plan.frozen_sizes import weight_bytes
 from sharding.plan.partition import whole_stage

@@ -32,7 +32,7 @@ from orchestrator.environment.output.evaluations import Figure, add_figures
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.telemetry.config import is_task_name
 from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.trustees.key_folder import played_keys
 
 PROGRAM = (sys.executable, "-m", "orchestrator.inference.evaluation.while_training")

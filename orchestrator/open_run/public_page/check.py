@@ -16,19 +16,19 @@ from pydantic import TypeAdapter
 from rich.console import Console
 
 from actors.transport.security.identity import authority_id
-from orchestrator.artifacts.proofs.convictions import Convictions
-from orchestrator.artifacts.proofs.proven_run import DecisionChain, proofs_of
 from orchestrator.audit.shares.division import percent_text
 from orchestrator.audit.shares.lineage import ranges_text
 from orchestrator.audit.verification.tables import MAX_SHOWN
 from orchestrator.environment.output.plain_names import visible
+from orchestrator.ledger.proofs.convictions import Convictions
+from orchestrator.ledger.proofs.proven_run import DecisionChain, proofs_of
 from orchestrator.open_run.public_page.folder import INDEX, SUMMARY, UPDATED, PageFolder
 from orchestrator.open_run.public_page.html import MAX_ROWS, row_cells
 from orchestrator.open_run.public_page.public_genesis import read_genesis
 from orchestrator.open_run.public_page.segments import SegmentReader, genesis_name, segment_name, start_id
 from orchestrator.open_run.public_page.standings import Standings
 from orchestrator.open_run.public_page.summary import Records, Row, Summary, rows_of
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 
 ATTEMPTS = 4
 RETRY_S = 1.0

@@ -15,12 +15,12 @@ from pydantic import TypeAdapter
 
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import authority_id
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
 from orchestrator.open_run.public_page.folder import SUMMARY, PageFolder
 from orchestrator.open_run.public_page.segments import start_id
 from orchestrator.open_run.public_page.standings import FOUNDERS, UNITS, Account, Standings, earnings, start_of
 from orchestrator.open_run.public_page.summary import Row, Summary, rows_of
-from orchestrator.telemetry.ledger.ledger_file import Ledger
-from orchestrator.telemetry.ledger.ledger_tail import LedgerTail, ledgers_in
 
 log = logging.getLogger("tessera.page")
 INTERVAL_S = 15.0

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.transport.security.identity import Owner
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_index import FORMAT
+from orchestrator.ledger.ledger_index import FORMAT
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 
 
 @dataclass(frozen=True)

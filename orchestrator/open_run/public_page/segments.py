@@ -19,8 +19,8 @@ from blake3 import blake3
 from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import Roster
-from orchestrator.telemetry.ledger.decision_lines import LineReader, LineWriter
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, settings_hash
+from orchestrator.ledger.decision_lines import LineReader, LineWriter
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, settings_hash
 from sharding.plan.steering import MIX
 
 SEGMENT_BYTES = 2 << 20

@@ -15,12 +15,12 @@ from pydantic import TypeAdapter
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.decision import Decision
 from actors.steps.shared.stage_assignment import group_of
-from orchestrator.artifacts.proofs.convictions import first_forfeited
 from orchestrator.audit.shares.division import stage_costs
 from orchestrator.audit.verification.contributions import credited_tokens
+from orchestrator.config.shares import SharesConfig
+from orchestrator.ledger.proofs.convictions import first_forfeited
 from orchestrator.open_run.public_page.segments import start_id
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.telemetry.records.genesis import Genesis
 
 FOUNDERS = "founders"
 """The one account of all machines that are not those of contributors."""

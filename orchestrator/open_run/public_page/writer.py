@@ -22,6 +22,7 @@ from pydantic import TypeAdapter, ValidationError
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner, authority_id
 from orchestrator.environment.output.evaluations import Figure
+from orchestrator.ledger.ledger_tail import LedgerTail, ledgers_in
 from orchestrator.open_run.migrations.page_formats import AS_FORMAT_2
 from orchestrator.open_run.public_page.curves import Curves
 from orchestrator.open_run.public_page.folder import INDEX, NOW, PREVIEW, STATE, SUMMARY, PageFolder
@@ -39,8 +40,7 @@ from orchestrator.open_run.public_page.segments import (
 )
 from orchestrator.open_run.public_page.standings import Account, Standings
 from orchestrator.open_run.public_page.summary import Records, Stage, Summary, rows_of
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_tail import LedgerTail, ledgers_in
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError
 from sharding.plan.steering import Steering
 
 PREVIEW_S = 900.0

@@ -33,7 +33,7 @@ from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_othe
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.participants.site_tickets import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
-from orchestrator.telemetry.ledger.genesis import settings_hash
+from orchestrator.telemetry.records.genesis import settings_hash
 from sharding.plan.steering import LAST_STEP, History
 
 HASH_DIGITS = 8

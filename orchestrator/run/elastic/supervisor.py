@@ -66,7 +66,7 @@ from orchestrator.run.participants.launcher import LaunchedParticipant, end_part
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.participants.voter_removal import send_removal
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 0.5

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterator
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
-from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.proofs.proven_run import DecisionChain, proofs_of
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.working_folder import restore_working_folder
@@ -22,11 +18,12 @@ from orchestrator.run.features.live_source import LiveSourceRunner
 from orchestrator.run.features.mirrored_checkpoints import CommonStore, MirroredCheckpoints
 from orchestrator.run.features.profiler_traces import ProfilerTraces
 from orchestrator.run.mirror.collecting import may_keep_on_nodes
-from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.voter_removal import removal_by_setting
 from orchestrator.run.preparation.start_notes import layout_lines
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.telemetry.records.genesis import Genesis
+from sharding.extensions import Hook
+
+_CATCHING_UP: Hook[Callable[[DriverContext], Feature]] = Hook("orchestrator", "catching_up", "CatchingUp")
 
 
 def features_of(context: DriverContext) -> Iterator[Feature]:
@@ -37,7 +34,7 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     config = context.config
     site = config.site
     if context.has_attached:  # first, since other features begin at the report's newest step
-        yield CatchingUp(context)
+        yield from (catching_up(context) for catching_up in _CATCHING_UP.all())
     yield StaysInFolder(context)
     if site.starts_all and site.trains:
         yield LayoutSummary(context)
@@ -112,54 +109,3 @@ class KeptChanges(Feature):
         if order is not None:
             for actor in self.context.actors():
                 actor.change_settings.remote(order)
-
-
-# A driver that attaches fetches the decisions that participants on other nodes have written while it was away.
-
-log = logging.getLogger("tessera.telemetry")
-ANSWER_S = 60.0
-
-
-def _missed_decisions(
-    folder: Path, ask: Callable[[int], Iterable[Sequence[ProvenDecision]]]
-) -> Iterator[ProvenDecision]:
-    """Yield the decisions that continue the ledger of a folder, in order. Raises OSError and LedgerError.
-
-    `ask` returns what each participant has after a slot. Signatures are checked, since a node may still have
-    decisions of an earlier start.
-    """
-    ledger = Ledger(folder)
-    file = LedgerFile(folder, resume=True)
-    newest = max((last for _, last in file.slots().ranges()), default=0)
-    file.close()
-    views = [proven.decision.view for proven in ledger.select(lambda slot: slot == newest)]
-    chain = DecisionChain(proofs_of(ledger.genesis), views[0] if views else ledger.genesis.view)
-    chain.slot = newest
-    asked = -1
-    while chain.slot > asked:
-        asked = chain.slot
-        offered = (proven for answer in ask(asked) for proven in answer)
-        for proven in sorted(offered, key=lambda proven: proven.decision.slot):
-            if proven.decision.slot == chain.slot + 1 and not chain.follow(proven):
-                yield proven
-
-
-class CatchingUp(Feature):
-    """Completes the report before the first poll, which brings only what participants still have in memory."""
-
-    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
-        """Add the missed decisions to the ledger, and their steps to the report."""
-        context = self.context
-        slots = []
-
-        def ask(slot: int) -> list[Sequence[ProvenDecision]]:
-            return answers_in_time([actor.written_decisions.remote(slot) for actor in context.actors()], ANSWER_S)
-
-        try:
-            for proven in _missed_decisions(context.folder, ask):
-                context.telemetry.decided(proven)
-                slots.append(proven.decision.slot)
-        except (OSError, LedgerError) as error:
-            log.warning("The records in %s cannot be completed: %s", context.folder, error)
-        if slots:
-            context.telemetry.recovered(slots)

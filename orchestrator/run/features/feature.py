@@ -12,7 +12,7 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 if TYPE_CHECKING:  # it imports Ray, which a command must not do before it has set the token of the run's cluster

@@ -25,7 +25,7 @@ from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.live.feeder import Feeder, RunOverError
 from orchestrator.run.live.rounds import SourceError, own_frames
 from orchestrator.run.participants.launcher import LaunchedParticipant
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 WAIT_S = 0.5
 SHORTEST_WAIT_S = 0.005

@@ -29,7 +29,7 @@ from orchestrator.run.mirror.collecting import collect_own, has_later_step, own_
 from orchestrator.run.mirror.control import find_mirror, start_mirror, wait_for_mirror
 from orchestrator.run.mirror.disks import ParticipantDisk, results
 from orchestrator.run.participants.calls import answers_in_time
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 START_S = 180.0
 """The time that the mirror has to start."""

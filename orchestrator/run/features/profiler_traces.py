@@ -19,7 +19,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.launcher import LaunchedParticipant
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 FOLDER = "traces"
 WRITTEN_S = 120.0

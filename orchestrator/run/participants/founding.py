@@ -10,7 +10,7 @@ from actors.transport.security.identity import Owner
 from orchestrator.config.loading import shared_values
 from orchestrator.config.roster import voters_of
 from orchestrator.config.run_config import RunConfig
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 def founding_signature(run_id: str, owner: Owner, members: Iterable[Member]) -> str:

@@ -48,7 +48,7 @@ from orchestrator.run.participants.specs import (
     participant_spec,
 )
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 from sharding.local_config import LocalConfig
 
 NEWCOMER_ROOM_TIMEOUT_S = 3.0

@@ -24,13 +24,11 @@ from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.environment.output.files import Journal, placed_lines
+from orchestrator.environment.output.files import Journal
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.sample_record import SampleRecord
 from orchestrator.run.participants.site_tickets import first_participants
-from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
-from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
-from orchestrator.telemetry.ledger.serving_file import add_tallies
+from orchestrator.telemetry.records.run_records import records_class
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.telemetry import Telemetry
 
@@ -38,8 +36,6 @@ LIBRARY_LOG = "libraries.log"
 """The file in the report's folder with what Ray and other libraries of the driver print."""
 PROBE_BYTES = 1 << 16
 """The bytes that are written to the report folder before the run. A full disk refuses this many."""
-MAX_ANSWER_BYTES = 32 << 20
-"""The size at which an answer with decisions ends. The driver then asks again."""
 Watch = Callable[[RunConfig, Path, Telemetry], None]
 """Takes the resolved config, the report folder and the telemetry of a run that begins, to add an output."""
 
@@ -194,21 +190,8 @@ class ReportOpener:
 
     def written_decisions(self, after: int) -> list[ProvenDecision]:
         """Return the next decisions after a slot, unless the folder is that of a driver, who has them already."""
-        path = Path(self.folder) / LEDGER
-        _, _, first_line = next(placed_lines(path), (0, 0, {}))
-        if not first_line or "genesis" in first_line:
-            return []
-        tail = LedgerTail(path)
-        tail.look()
-        found = []
-        weight = 0
-        for proven in tail.after(after, is_complete=True):
-            found.append(proven)
-            weight += proven.weight
-            if weight > MAX_ANSWER_BYTES:
-                break
-        return found
+        return records_class().left_for_driver(Path(self.folder), after)
 
     def add_tallies(self, tallies: Sequence[Tally]) -> None:
         """Add serving records to those that the driver has written. Raises OSError."""
-        add_tallies(Path(self.folder), tallies)
+        records_class().add_tallies(Path(self.folder), tallies)

@@ -25,7 +25,7 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import checked_addresses, configured_address, invited_address
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.specs import initial_participants, participant_spec
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 def checked_roster(config: RunConfig) -> Roster:

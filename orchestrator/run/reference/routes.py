@@ -18,8 +18,7 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.files import Journal, placed_lines
-from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
-from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.telemetry.records.run_records import LEDGER, records_class
 from sharding.plan.steering import Steering
 
 Route = tuple[str, ...]
@@ -84,13 +83,11 @@ def recorded_steering(place: str, config: RunConfig) -> Steering:
     """
     path = absolute_path(place, "--routes")
     folder = path.parent if path.is_file() else path
-    if not (folder / LEDGER).is_file():
-        return config.steering
     try:
-        newest = max(Ledger(folder), key=lambda one: one.decision.slot, default=None)
+        newest = max(_decisions(folder), key=lambda decision: decision.slot, default=None)
     except ValueError as error:
         raise ConfigError(f"--routes: {error}") from None
-    return config.steering.after(newest.decision.changes if newest else ())
+    return config.steering if newest is None else config.steering.after(newest.changes)
 
 
 def recorded_routes(place: str, config: RunConfig, steering: Steering | None = None) -> list[RoundRoutes]:
@@ -99,7 +96,7 @@ def recorded_routes(place: str, config: RunConfig, steering: Steering | None = N
     path = absolute_path(place, "--routes")
     folder = path.parent if path.is_file() else path
     if _has_flowed(folder):
-        return decided_routes((proven.decision for proven in Ledger(folder)), config, steering)
+        return decided_routes(_decisions(folder), config, steering)
     journal = folder / Journal.NAME
     if not journal.is_file():
         raise ConfigError(f"--routes {place} must be the output folder of a run, which has the file {Journal.NAME}.")
@@ -137,12 +134,14 @@ def recorded_routes(place: str, config: RunConfig, steering: Steering | None = N
     return [RoundRoutes(first, routes) for first, routes in rounds.items()]
 
 
+def _decisions(folder: Path) -> Iterable[Decision]:
+    return (proven.decision for proven in records_class().decisions_in(folder))
+
+
 def _has_flowed(folder: Path) -> bool:
     """Whether a run had flowing rounds, whose traces are only in its decisions."""
-    if not (folder / LEDGER).is_file():
-        return False
     try:
-        records = (proven.decision.record for proven in Ledger(folder))
+        records = (decision.record for decision in _decisions(folder))
         return any(record is not None and record.flows for record in records)
     except ValueError as error:
         raise ConfigError(f"--routes: {error}") from None

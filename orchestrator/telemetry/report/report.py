@@ -35,10 +35,10 @@ from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.incidents.absence_style import absences_under
 from orchestrator.telemetry.incidents.log import IncidentLog
-from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, codec_of
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline, profile_dict
+from orchestrator.telemetry.records.eras import first_era
 from orchestrator.telemetry.report.history import EarlierStep, read_history
 from orchestrator.telemetry.report.pace import Pace
 from orchestrator.telemetry.report.step_series import StepSeries

@@ -24,12 +24,8 @@ from checkpoint.storage.retry import RetryPolicy
 from orchestrator.environment.output.files import Journal
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.ledger.cuts import CUTS, cut_folder, earlier_runs, first_era, is_same_training
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.telemetry.ledger.ledger_index import index_of
-from orchestrator.telemetry.ledger.serving_file import RunIdentity, counted_requests
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIdentity
+from orchestrator.telemetry.records.run_records import records_class
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.snapshot import Position, restore_snapshot, save_snapshot
 from orchestrator.telemetry.report.step_series import MAX_POINTS
@@ -50,7 +46,7 @@ EVENT_WINDOW_S = 86_400.0
 
 
 class Recorder:
-    """Writes metrics.jsonl, events.jsonl, decisions.jsonl, report.json and report.html into the run's folder."""
+    """Writes metrics.jsonl, events.jsonl, report.json, report.html and the `RunRecords` into the run's folder."""
 
     def __init__(
         self,
@@ -90,7 +86,7 @@ class Recorder:
         self._events = Journal(self._folder, resume=resume, name=Journal.EVENTS)
         self._journal.known = self._position.steps.end
         self._events.known = self._position.events.end
-        self._ledger = LedgerFile(self._folder, resume=resume)
+        self._ledger = records_class()(self._folder, resume=resume)
         if resume:
             try:
                 self._read_journals()
@@ -132,7 +128,7 @@ class Recorder:
         """Begin the ledger of the run, or go on with it. Raises OutputDelayedError."""
         self._run = RunIdentity.of(genesis)
         self._genesis = genesis
-        if self._resumes and self._ledger.is_of_other_run(genesis) and not self._set_earlier_cut_aside(genesis):
+        if self._is_replaced_by(genesis):
             self._close_files()
             self._report.clear()
             self._open(False, [event for event in self._own_events if self._report.add_event(event)])
@@ -146,20 +142,11 @@ class Recorder:
         self._resumes = True
         self._reported.pop(self._report.first_era, None)
 
-    def _set_earlier_cut_aside(self, genesis: Genesis) -> bool:
-        """Begin a new ledger if the run continues the training of the present one, and return whether it does."""
-        with contextlib.suppress(LedgerError):
-            earlier = Ledger(self._folder, is_own=True).genesis
-            if self._report.first_era and is_same_training(genesis, earlier):
-                self._ledger.close()
-                folder = cut_folder(self._folder, earlier)
-                folder.mkdir(parents=True, exist_ok=True)
-                (self._folder / LEDGER).replace(folder / LEDGER)
-                with contextlib.suppress(FileNotFoundError):  # a short ledger has none
-                    index_of(self._folder / LEDGER).replace(index_of(folder / LEDGER))
-                self._ledger = LedgerFile(self._folder, resume=True)
-                return True
-        return False
+    def _is_replaced_by(self, genesis: Genesis) -> bool:
+        """Return whether the files are of another training. If the run continues theirs, they make room for it."""
+        if not (self._resumes and self._ledger.is_of_other_run(genesis)):
+            return False
+        return not (self._report.first_era and self._ledger.make_room_for(genesis))
 
     def recovered(self, slots: Collection[int]) -> None:
         """Add the steps of decisions that another writer has put into the ledger. Raises OutputDelayedError."""
@@ -176,25 +163,17 @@ class Recorder:
 
     def _add_from_ledger(self, is_wanted: Callable[[int], bool]) -> None:
         with contextlib.suppress(LedgerError):  # it has not begun, or `tessera verify` names the damage
-            self._add_steps(Ledger(self._folder, is_own=True).select(is_wanted), self._report.first_era)
+            self._add_steps(self._ledger.select(is_wanted), self._report.first_era)
 
     def _add_earlier_cuts(self) -> None:
-        """Add the steps with which other labs have led to the present run. A ledger is read again once it has grown."""
+        """Add the steps with which earlier runs of the training have led to the present one."""
         if self._genesis is None or not self._report.first_era:
             return
-        sizes = {path.parent.name: path.stat().st_size for path in (self._folder / CUTS).glob(f"t*/{LEDGER}")}
-        newest_first = sorted(sizes, key=lambda name: (len(name), name), reverse=True)
-        grown = [place for place, name in enumerate(newest_first) if self._read_cuts.get(name) != sizes[name]]
-        ledgers = {}
-        for name in newest_first[: max(grown, default=-1) + 1]:  # the later cuts say up to which step a cut counts
+        runs, sizes = self._ledger.earlier_runs(self._genesis, self._read_cuts)
+        for run in runs:
+            is_unreported = partial(_is_not_in, self._reported[run.first_era])
             with contextlib.suppress(LedgerError):
-                ledger = Ledger(self._folder / CUTS / name, is_own=True)
-                ledgers[ledger.genesis.config_hash] = ledger
-        for genesis, end in reversed(list(earlier_runs(self._genesis, [one.genesis for one in ledgers.values()]))):
-            era = first_era(genesis.settings)
-            reported = self._reported[era]
-            with contextlib.suppress(LedgerError):
-                self._add_steps(ledgers[genesis.config_hash].select(partial(_is_not_in, reported)), era, end)
+                self._add_steps(run.select(is_unreported), run.first_era, run.end)
         self._read_cuts = sizes
 
     def _add_steps(self, decisions: Iterable[ProvenDecision], offset: int, end: float = math.inf) -> None:
@@ -261,7 +240,7 @@ class Recorder:
         report = self._report
         now = self._clock()
         if self._run is not None and now >= self._count_at:
-            report.served = counted_requests(self._folder, self._run)
+            report.served = self._ledger.served(self._run)
             self._count_at = now + max(COUNT_S, (self._clock() - now) / MAX_REPORT_SHARE)
         if (state := (report.waiting, report.served, self._commits)) != self._written and now >= self._next:
             with _tried_again():
@@ -323,7 +302,7 @@ class Recorder:
     def _write_all(self) -> None:
         """Write the report even if a journal cannot be read or written."""
         if self._run is not None:
-            self._report.served = counted_requests(self._folder, self._run)
+            self._report.served = self._ledger.served(self._run)
         try:
             self._read_journals()
             self._events.flush()

@@ -22,9 +22,9 @@ from orchestrator.club.folder.stored_state import mark_finished
 from orchestrator.club.operate import host_stop
 from orchestrator.club.operate.stored_status import stored_status
 from orchestrator.config.run_config import RunConfig
+from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.run.local.join_lock import LOCK, PLACE
 from orchestrator.run.local.shared_home import Place
-from orchestrator.telemetry.ledger.ledger_file import Ledger
 from tests.orchestrator.club.login_nodes import advised
 from tests.orchestrator.telemetry.runs import status as mesh_status
 from tests.releases.labs import LOSSES, RELAY, site_folder

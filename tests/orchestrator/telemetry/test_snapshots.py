@@ -14,9 +14,9 @@ from actors.run_events.checks import WorkDisputed
 from actors.run_events.planning import RolledBack
 from benchmarks.labs.history import History
 from orchestrator.environment.output.files import Journal, read_journal
-from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
-from orchestrator.telemetry.ledger.ledger_file import Ledger
-from orchestrator.telemetry.ledger.ledger_index import STRETCH_BYTES, index_of
+from orchestrator.ledger.ledger_file import NAME as LEDGER
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.ledger_index import STRETCH_BYTES, index_of
 from orchestrator.telemetry.report import snapshot
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import Recorder

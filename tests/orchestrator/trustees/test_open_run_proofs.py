@@ -11,7 +11,7 @@ from actors.participant.stored_proofs import as_stored, post_views
 from checkpoint import mailbox
 from checkpoint.format.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.trustees import stored_runs
 from orchestrator.trustees.stored_runs import StoredRuns, endorsement_text, post_genesis
 from tests.orchestrator.open_run.public_page.open_run import OpenRun

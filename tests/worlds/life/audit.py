@@ -16,7 +16,7 @@ from orchestrator.audit.shares.lineage import lineage_of
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version, version_of
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.config.shares import SharesConfig
 from orchestrator.trustees.key_folder import local_keys
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.worlds.life.exports import opened_hash

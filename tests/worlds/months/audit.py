@@ -16,7 +16,6 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.proofs import proven_run
 from orchestrator.artifacts.saved.best import best_checkpoint
 from orchestrator.artifacts.seals.doubts import newest_undoubted
 from orchestrator.audit.shares import stored_runs
@@ -24,9 +23,10 @@ from orchestrator.audit.shares.division import shares_of
 from orchestrator.audit.shares.lineage import lineage_of
 from orchestrator.audit.verification import served_tokens
 from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.config.shares import SharesConfig
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.proofs import proven_run
+from orchestrator.telemetry.records.genesis import RunIdentity
 from orchestrator.testing.home import Home
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.worlds.months.clients import records_folder

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from actors.inference.serving.events import Answered, Refused, Requested
 from actors.inference.serving.requests import Request, Update
-from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.ledger.serving_file import add_tallies
+from orchestrator.telemetry.records.genesis import RunIdentity
 from orchestrator.testing.home import Home
 from tests.worlds.runtime.club import ClubWorld
 from tests.worlds.runtime.generating_shards import inference_of

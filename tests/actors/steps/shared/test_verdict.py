@@ -15,7 +15,7 @@ from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.consensus.schema import digest
 from actors.steps.shared.arrays import PROJECTIONS
 from actors.steps.shared.verdict import convictions_error, distance, points_elsewhere, proves, signed
-from orchestrator.artifacts.proofs.convictions import Convictions, unproven
+from orchestrator.ledger.proofs.convictions import Convictions, unproven
 from orchestrator.testing.stub_crypto import StubCrypto
 
 STAGES = {"a": 1, "b": 1, "s": 1, "x": 0}

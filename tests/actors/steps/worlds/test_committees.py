@@ -16,7 +16,7 @@ from actors.steps.consensus.messages import Accept, BallotRejected, Decided, Pre
 from actors.steps.consensus.proof import Proof
 from actors.steps.shared import events
 from actors.steps.shared.effects import DecisionTaken, Send
-from orchestrator.artifacts.proofs.proven_run import DecisionChain
+from orchestrator.ledger.proofs.proven_run import DecisionChain
 from orchestrator.run.operate.remove_voters import lost_voters
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.testing.faults import WorldFault

@@ -11,7 +11,7 @@ from orchestrator.audit.shares.lineage import lineage_of
 from orchestrator.audit.shares.shares import Payees
 from orchestrator.audit.shares.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
+from orchestrator.config.shares import SharesConfig
 from tests.orchestrator.club.conftest import finished  # noqa: F401
 
 

@@ -28,8 +28,8 @@ from orchestrator.audit.shares.stored_runs import StoredRuns
 from orchestrator.audit.verification.served_tokens import Members, served_tokens
 from orchestrator.cli.main import main
 from orchestrator.inference.gateway.keys import KeyFile
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.ledger.serving_file import add_tallies
+from orchestrator.telemetry.records.genesis import Genesis, RunIdentity
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun
 

@@ -14,8 +14,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.config.loading import as_dict, shared_values
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.ledger_file import LedgerFile
+from orchestrator.ledger.ledger_file import LedgerFile
+from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.report import Report
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.config.resolved import load_resolved

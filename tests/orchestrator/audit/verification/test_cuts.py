@@ -16,7 +16,6 @@ from actors.steps.consensus.committed_view import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner
-from orchestrator.artifacts.proofs.proven_run import follow
 from orchestrator.audit.shares.shares import show_shares
 from orchestrator.audit.shares.stored_runs import StoredRun
 from orchestrator.audit.verification import progress
@@ -24,9 +23,11 @@ from orchestrator.audit.verification.cuts import ProvenTraining
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.telemetry.ledger.cuts import cut_folder, first_era
-from orchestrator.telemetry.ledger.genesis import fingerprint
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.cuts import cut_folder
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.proofs.proven_run import follow
+from orchestrator.telemetry.records.eras import first_era
+from orchestrator.telemetry.records.genesis import fingerprint
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, Signing
 

@@ -10,10 +10,10 @@ import pytest
 
 from actors.steps.consensus.decision import Decision
 from benchmarks.soak.command import reachable_bytes
-from orchestrator.artifacts.proofs.proven_run import follow
 from orchestrator.audit.verification import report_check
 from orchestrator.cli.main import main
-from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.proofs.proven_run import follow
 from orchestrator.telemetry.report import step_series
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, edit

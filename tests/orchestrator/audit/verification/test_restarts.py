@@ -20,8 +20,8 @@ from orchestrator.cli.main import main
 from orchestrator.club.folder import missed_records
 from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
 from orchestrator.run.participants.report import open_telemetry, report_folder
-from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.shares.test_shares import served
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, credit, edit

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from actors.steps.consensus.proof import Proof, ProvenDecision
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
+from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
+from orchestrator.telemetry.records.genesis import Genesis
 from tests.actors.steps.support.large import history
 from tests.orchestrator.audit.verification.signed_run import SignedRun, credit, edit
 from tests.orchestrator.audit.verification.test_verify import verified

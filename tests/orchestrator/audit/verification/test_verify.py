@@ -13,8 +13,8 @@ import pytest
 from actors.steps.consensus.decision import Decision
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict
+from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
 from orchestrator.run.participants.founding import genesis_of
-from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from orchestrator.telemetry.report.report import Report
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import STEPS, SignedRun, credit, edit

@@ -24,8 +24,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.inference.answering import exchange, run_gateway, run_keys
 from orchestrator.inference.answering.run_gateway import RunGateway
 from orchestrator.inference.gateway.keys import KeyFile
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.serving_file import read_serving
+from orchestrator.ledger.serving_file import read_serving
+from orchestrator.telemetry.records.genesis import Genesis
 from tests.orchestrator.inference.gateway.support import Stages, until
 
 pytestmark = pytest.mark.slow

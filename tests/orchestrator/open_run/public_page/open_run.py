@@ -13,11 +13,11 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner, authority_id
 from orchestrator.config.loading import load, shared_values
+from orchestrator.ledger.ledger_file import LedgerFile
 from orchestrator.open_run.public_page.folder import PageFolder
 from orchestrator.open_run.public_page.summary import Summary
 from orchestrator.open_run.public_page.writer import PageWriter
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.ledger_file import LedgerFile
+from orchestrator.telemetry.records.genesis import Genesis
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import Signing
 

@@ -22,8 +22,11 @@ from orchestrator.audit.shares.lineage import lineage_of
 from orchestrator.audit.shares.statement import Statement
 from orchestrator.audit.shares.stored_runs import StoredRuns
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.shares import SharesConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.evaluations import Figure
+from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.ledger_tail import LedgerTail
 from orchestrator.open_run.public_page import publisher, writer
 from orchestrator.open_run.public_page.check import check_page
 from orchestrator.open_run.public_page.curves import MAX_INTERVALS, Curves
@@ -32,9 +35,6 @@ from orchestrator.open_run.public_page.html import MAX_ROWS, render_public_page
 from orchestrator.open_run.public_page.segments import read_segment
 from orchestrator.open_run.public_page.standings import Standings
 from orchestrator.open_run.public_page.summary import Row
-from orchestrator.telemetry.ledger.ledger_file import Ledger
-from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
-from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from sharding.plan.steering import Change
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.open_run.public_page.open_run import ADA, BEN, OpenRun

@@ -98,6 +98,21 @@ class Genesis:
             raise LedgerError(f"The ledger's first line does not describe the beginning of a run: {error}") from None
 
 
+@dataclass(frozen=True)
+class RunIdentity:
+    """Tells runs apart, also those with one id."""
+
+    run_id: str
+    config_hash: str
+    owner: str
+    """The owner's `fingerprint`."""
+
+    @classmethod
+    def of(cls, genesis: Genesis) -> RunIdentity:
+        """Return the identity of the run with this genesis."""
+        return cls(genesis.run_id, genesis.config_hash, fingerprint(genesis.authority))
+
+
 def settings_hash(settings: Mapping[str, Any]) -> str:
     """Return the hash with which participants compare their settings, 32 hex digits."""
     return hashlib.blake2b(json.dumps(as_hashed(settings), sort_keys=True).encode(), digest_size=16).hexdigest()

@@ -9,3 +9,5 @@ A hosted run fills the gaps in its members' ledgers through the folder `records/
 3. Each driver checks the signatures of what its own folder lacks, and adds it. Serving records of others go into
    `serving.others.jsonl`. While a machine serves the model, it still completes the ledger of the training.
 """
+
+HOOK_MODULES = ("orchestrator.ledger.catching_up", "orchestrator.ledger.signed_records")

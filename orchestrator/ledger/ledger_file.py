@@ -12,9 +12,8 @@ from typing import Any
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.environment.output.files import Journal
 from orchestrator.environment.output.ranges import Ranges
-from orchestrator.telemetry.ledger.decision_lines import LineReader, LineWriter
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_index import (
+from orchestrator.ledger.decision_lines import LineReader, LineWriter
+from orchestrator.ledger.ledger_index import (
     FIRST_FORMAT,
     FORMAT,
     JOINED_FORMAT,
@@ -26,9 +25,10 @@ from orchestrator.telemetry.ledger.ledger_index import (
     is_joined,
     slot_of,
 )
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIdentity
+from orchestrator.telemetry.records.run_records import LEDGER
 
-NAME = "decisions.jsonl"
+NAME = LEDGER
 
 
 class LedgerFile:

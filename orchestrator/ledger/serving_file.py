@@ -16,27 +16,12 @@ from typing import Any
 from actors.interface.tallies import Row, Tally, TallyBook, Witness
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.migrations.reports import completed_row
-from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint
+from orchestrator.telemetry.records.genesis import LedgerError, RunIdentity
 
 NAME = "serving.jsonl"
 PATTERN = "serving*.jsonl"
 FORMAT = "tessera.serving/1"
 _ROW = {one.name: {"int": int}.get(str(one.type), str) for one in fields(Row)}
-
-
-@dataclass(frozen=True)
-class RunIdentity:
-    """Tells runs apart, also those with one id."""
-
-    run_id: str
-    config_hash: str
-    owner: str
-    """The owner's `fingerprint`."""
-
-    @classmethod
-    def of(cls, genesis: Genesis) -> RunIdentity:
-        """Return the identity of the run with this genesis."""
-        return cls(genesis.run_id, genesis.config_hash, fingerprint(genesis.authority))
 
 
 @dataclass

@@ -9,28 +9,16 @@ A driver that restarts its run on other nodes leaves such a chain, too.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
 from orchestrator.migrations.stored_settings import as_hashed
-from orchestrator.telemetry.ledger.genesis import Genesis, fingerprint
-from sharding.extensions import Hook
+from orchestrator.telemetry.records.eras import first_era
+from orchestrator.telemetry.records.genesis import Genesis, fingerprint
 
 CUTS = "cuts"
 _OF_ONE_CUT = ("layout", "checkpoint", "serve")
 """The sections that a switch changes. Only the first cut can answer with an earlier version."""
-_CONTINUES_CUT: Hook[Callable[[Mapping[str, Any]], bool]] = Hook("orchestrator", "config_hooks", "continues_cut")
-
-
-def first_era(settings: Mapping[str, Any]) -> int:
-    """Return what a report adds to the eras of a run with these settings, by section.
-
-    So its steps replace those that an earlier cut has given up, as after a rollback. It is 0 for all other runs.
-    """
-    checkpoint = settings.get("checkpoint", {})
-    is_continued = checkpoint.get("is_restart") or any(continues(settings) for continues in _CONTINUES_CUT.all())
-    return int(checkpoint["first_timeline"]) if is_continued else 0
 
 
 def first_timeline(genesis: Genesis) -> int:

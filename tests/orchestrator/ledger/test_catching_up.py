@@ -5,11 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.run.features import choice
+from orchestrator.ledger import catching_up, signed_records
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.run.features.feature import DriverContext
-from orchestrator.run.participants import report
 from orchestrator.run.participants.report import ReportOpener
-from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from tests.orchestrator.open_run.public_page.open_run import OpenRun
 
 
@@ -27,10 +26,10 @@ def written_on(node, run):
         yield
 
 
-@pytest.mark.parametrize("answer_bytes", [1, report.MAX_ANSWER_BYTES])
+@pytest.mark.parametrize("answer_bytes", [1, signed_records.MAX_ANSWER_BYTES])
 def test_the_report_and_the_page_get_what_two_nodes_have_written(run, tmp_path, monkeypatch, answer_bytes):
-    monkeypatch.setattr(report, "MAX_ANSWER_BYTES", answer_bytes)
-    monkeypatch.setattr(choice, "answers_in_time", lambda answers, seconds: answers)
+    monkeypatch.setattr(signed_records, "MAX_ANSWER_BYTES", answer_bytes)
+    monkeypatch.setattr(catching_up, "answers_in_time", lambda answers, seconds: answers)
     nodes = [tmp_path / name for name in ("of an earlier start", "second", "first", "idle")]
     with written_on(nodes[0], run):
         run.train(12)
@@ -48,7 +47,9 @@ def test_the_report_and_the_page_get_what_two_nodes_have_written(run, tmp_path, 
 
     telemetry = openers[0]()
     telemetry.begin(run.genesis)
-    choice.CatchingUp(DriverContext(run.config, run.report, telemetry, print, participants)).begin(run.config, None)
+    catching_up.CatchingUp(DriverContext(run.config, run.report, telemetry, print, participants)).begin(
+        run.config, None
+    )
     assert telemetry.newest.commit == 7
     telemetry.finish("stopped")
     assert [proven.decision.slot for proven in Ledger(run.report)] == list(range(1, 10))

@@ -28,7 +28,7 @@ from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, 
 from actors.steps.migrations.whole_decisions import as_stored_whole, marked_whole
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
-from orchestrator.telemetry.ledger.genesis import LedgerError
+from orchestrator.telemetry.records.genesis import LedgerError
 
 _PROVEN = converter_for(ProvenDecision)
 _CHANGE = converter_for(RosterChange)

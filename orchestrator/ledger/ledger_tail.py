@@ -9,10 +9,10 @@ from pathlib import Path
 
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.environment.output.files import placed_lines
-from orchestrator.telemetry.ledger.decision_lines import LineReader
-from orchestrator.telemetry.ledger.genesis import Genesis
-from orchestrator.telemetry.ledger.ledger_file import NAME
-from orchestrator.telemetry.ledger.ledger_index import continues_run
+from orchestrator.ledger.decision_lines import LineReader
+from orchestrator.ledger.ledger_file import NAME
+from orchestrator.ledger.ledger_index import continues_run
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 def ledgers_in(folder: Path) -> list[Path]:

@@ -9,9 +9,8 @@ from itertools import groupby, repeat
 from pathlib import Path
 
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.telemetry.ledger.genesis import LedgerError
-from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger
-from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.ledger.ledger_file import NAME, Ledger
+from orchestrator.telemetry.records.genesis import LedgerError, RunIdentity
 
 
 def merged(ledgers: Iterable[Ledger]) -> Iterator[ProvenDecision]:

@@ -17,9 +17,9 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import is_signed
-from orchestrator.artifacts.proofs.convictions import Conviction, Convictions
 from orchestrator.environment.output.ranges import Ranges
-from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.ledger.proofs.convictions import Conviction, Convictions
+from orchestrator.telemetry.records.genesis import Genesis
 
 
 class DecisionChain:
