@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from actors.steps.averaging.formats import rounding_to
 import math
 from collections.abc import Callable
 from typing import Protocol
@@ -9,7 +10,7 @@ from typing import Protocol
 from actors.interface.counted_tokens import TRIMMED_TO, columns_in, loss_terms, plain_ids, positions, split_labels
 from actors.interface.direct_links import has_direct_links
 from actors.interface.spec import ParticipantSpec
-from actors.steps.averaging.formats import largest_rounded_chunk
+from actors.rounding.rounded_format import largest_rounded_chunk
 from actors.steps.averaging.messages import GradientSlice, RequestedChunk
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.schema import Message
@@ -273,7 +274,7 @@ class TensorAdmission:
         spec = self._spec
         layout = gradient_layout(spec.model, spec.stage, spec.codec).of_length(self.gradient_length)
         is_bytes = len(specs) == 1 and specs[0].dtype == "uint8" and len(specs[0].shape) == 1
-        fits = is_bytes and 0 < specs[0].shape[0] <= largest_rounded_chunk(layout, spec.averaging.bits)
+        fits = is_bytes and 0 < specs[0].shape[0] <= rounding_to(spec.averaging.bits).largest_chunk_bytes(layout)
         if fits and 0 <= chunk < self.gradient_length:
             return None
         return f"{_listed(specs)} is no chunk {chunk} of an average with {spec.averaging.bits} bits"

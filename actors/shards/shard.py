@@ -5,6 +5,7 @@ Begin with `Shard`. The `Protocol` classes list what it needs of an engine, so t
 
 from __future__ import annotations
 
+from actors.steps.averaging.formats import rounding_to
 import dataclasses
 import math
 import threading
@@ -22,6 +23,8 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import upload_meter
+from actors.rounding.on_card import round_on_card
+from actors.rounding.rounded_format import RoundedFormat
 from actors.shards.cheats import Cheater, Glitch
 from actors.shards.extension import PARAMETER, ReadParameters
 from actors.shards.operations import UPDATES, Answer, Operation, SnapshotFailed
@@ -30,9 +33,6 @@ from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
-from actors.steps.averaging import rounding
-from actors.steps.averaging.formats import RoundedFormat
-from actors.steps.averaging.rounding import Bytes
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import MAX_AVERAGES, Float32, KeptGradient, as_checksum
@@ -41,7 +41,6 @@ from actors.steps.shared.effects import ExportGradient
 from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from sharding.codecs.by_token import sending_ranks
-from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.engine.interface import Engine
 from sharding.finite import InputNotFiniteError, Origin, are_finite
@@ -567,12 +566,7 @@ class Shard:
             return None
         spec = self._spec
         layout = gradient_layout(spec.model, spec.stage, spec.codec).of_length(len(exported.values))
-        format_ = RoundedFormat(layout, spec.averaging.bits, rounding.replicas)
-        if format_.regular_bytes != rounding.size:  # the engine's vector has another layout, so the host rounds it
-            return None
-        room = np.empty(rounding.size, np.uint8) if room is None else room
-        round_on_card(exported, format_, rounding.key, room)
-        return room
+        return rounding_to(spec.averaging.bits).rounded_on_card(exported, layout, rounding, room)
 
     def _squares(self, part: Array, exported: ExportedPart | None = None) -> float:
         """Return the sum of the squares of an exported part as it leaves; see `GradientExported.squares`."""
@@ -761,30 +755,3 @@ class Shard:
             self._saver.contribute(part, parts, averages=averages, moments=operation.moments)
 
 
-# Lets a shard's card round the replica's part of an average into the chunks that the host would make of it.
-
-CHUNKS_AT_ONCE = 64
-"""The host keeps the signs of this many chunks."""
-
-
-def round_on_card(part: ExportedPart, format_: RoundedFormat, key: object, room: Bytes) -> None:
-    """Write the format's `regular_chunks` into `room`, which has `regular_bytes`."""
-    from sharding.engine.exported_part import Quantizer  # simulations import this module, and have no torch
-
-    quantizer = Quantizer(format_.bits, rounding.GRID, *rounding.grid_table(format_.bits))
-    blocks = format_.chunk_blocks
-    chunks = list(format_.regular_chunks_in(room).items())
-    for first in range(0, len(chunks), CHUNKS_AT_ONCE):
-        batch = dict(chunks[first : first + CHUNKS_AT_ONCE])
-        for chunk, data in batch.items():
-            rounding.write_seed(data, (key, chunk))
-        scales_CB = np.empty((len(batch), blocks), np.float32)
-        # The groups at the same place of all chunks are equally large.
-        for groups in zip(*(rounding.groups(data, blocks, format_.bits) for data in batch.values()), strict=True):
-            places, signs, codes = zip(*groups, strict=True)
-            starts = [format_.span(chunk).start + BLOCK * places[0].start for chunk in batch]
-            for number, (found, scales_B) in enumerate(part.rounded(starts, signs, quantizer)):
-                codes[number][:] = found
-                scales_CB[number, places[0]] = scales_B
-        for data, scales_B in zip(batch.values(), scales_CB, strict=True):
-            rounding.write_scales(data, scales_B)

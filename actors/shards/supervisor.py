@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 import asyncio
 import contextlib
 import dataclasses
@@ -37,7 +38,7 @@ from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import StateWritten, snapshot_folder, store_round
 from actors.shards.token_reader import TokenReader
 from actors.shards.traced_samples import traced_event
-from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
+from actors.rounding.blocks import pays_to_compile, why_not_compiled
 from actors.steps.shared import effects, events
 from actors.steps.shared.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.values import Array
@@ -261,9 +262,7 @@ class ShardSupervisor:
             return
         self._saving = set()
         self._finalizing = set()
-        is_large = pays_to_compile(trained_parameters(self._spec.model, self._spec.stage), self._spec.averaging.bits)
-        if is_large and (why := await asyncio.to_thread(why_not_compiled)):
-            log.warning("Numba cannot compile the rounding of averages, so NumPy does it, more slowly: %s", why)
+        await self._compile_rounding()
         prepared = await self._prepare(required=self._founds and number == 0)
         if prepared is None or number != self._number - 1:
             return
@@ -302,6 +301,15 @@ class ShardSupervisor:
                     why_no_endpoint=built.why_no_endpoint,
                 )
             )
+
+    async def _compile_rounding(self) -> None:
+        """Compile the rounding of a large stage now, because it would hold up the event loop in the first average."""
+        spec = self._spec
+        if spec.averaging.bits == EXACT_BITS:
+            return
+        rounding = rounding_to(spec.averaging.bits)
+        if rounding.pays_to_compile(trained_parameters(spec.model, spec.stage)):
+            await asyncio.to_thread(rounding.compile)
 
     def _describe(self, devices: tuple[Device, ...]) -> str:
         """Return the devices and their type. Several of them also say how they split the work."""

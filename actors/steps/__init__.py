@@ -32,9 +32,6 @@ If a replica dies in a round of local steps, its microbatches of the round are c
 loses work. In a large mesh, such a round goes on when a member is lost, except with `consensus.liars` or preference
 pairs. A validation ends a round, if validations are at least two rounds apart.
 
-`averaging.bits` rounds the averaged values, to bfloat16 or, below 16 bits, after a rotation and without bias. All
-replicas still get the same average.
-
 A participant that leaves works until the next step begins, if its notice allows, which ends a small exact round early.
 Outside a club, a stage's last replica or last founder waits for a successor, and so does the last member with the
 corpus.

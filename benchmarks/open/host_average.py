@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from actors.steps.averaging.formats import RoundedFormat
+from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts
 from actors.steps.shared.arrays import Chunk, Float32

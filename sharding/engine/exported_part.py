@@ -1,6 +1,6 @@
 """What a card does with a replica's part of an average, so that the host need not read it: its norm, and its rounding.
 
-`actors/steps/averaging/rounding.py` defines the rounding. Here, each operation rounds once and each sum has a fixed
+`actors/rounding/blocks.py` defines the rounding. Here, each operation rounds once and each sum has a fixed
 order, that of the host's compiled loops. So the bytes are the same on every device.
 
 Legend: G groups, B blocks of a group, M values of a block, N bytes of a group.

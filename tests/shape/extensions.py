@@ -8,6 +8,7 @@ EXTENSIONS = (
     "actors.inference",
     "actors.nat",
     "actors.open_run",
+    "actors.rounding",
     "actors.sealing",
     "actors.steps.club",
     "actors.steps.large_mesh",

@@ -15,6 +15,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals.sealed_run import with_trustees
 from orchestrator.config.loading import load
 from orchestrator.data.formats.formats import read_file
+from orchestrator.run.features.extension import check_extensions
 from sharding.extensions import MissingExtensionError
 from tests.actors.transport.helpers import chat, close, pair
 from tests.checkpoint.support.small_checkpoint import assert_restores, save
@@ -41,6 +42,7 @@ tessera.testing.simulate({{
 print(*sys.modules)
 """
 UNUSED_BY_A_PLAIN_TRAINING = (
+    "actors.rounding",
     "actors.sealing",
     "checkpoint.sealing",
     "orchestrator.audit",
@@ -89,6 +91,15 @@ def test_a_run_with_trustees_is_refused_and_a_plain_one_is_not(tmp_path, no_exte
     assert not with_trustees(plain, None).checkpoint.is_sealed
     with pytest.raises(MissingExtensionError, match=r"checkpoint\.trustees needs an extension"):
         with_trustees(sealed, None)
+
+
+def test_rounded_averages_are_refused_and_exact_ones_are_not(no_extensions):
+    exact = load(None, ["averaging.bits=32"])
+    rounded = load(None, ["averaging.bits=8"])
+    no_extensions()
+    check_extensions(exact)
+    with pytest.raises(MissingExtensionError, match=r"averaging\.bits=8 needs an extension"):
+        check_extensions(rounded)
 
 
 def test_a_sealed_part_is_never_written_plain(tmp_path, no_extensions):

@@ -31,7 +31,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from actors.steps.averaging.formats import AverageFormat, ExactFormat, RoundedFormat, squares_of
+from actors.steps.averaging.formats import AverageFormat, ExactFormat, squares_of
+from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.evidence import SignedSum
@@ -425,10 +426,10 @@ class AllReduce:
         """Measure and hash the sum of a chunk while it is in the cache, and put it into the average if it is finite."""
         target = self.average[self._format.span(chunk)]
         # Decoding straight into the average saves a copy.
-        is_written = isinstance(self._format, RoundedFormat) and self._format.write_if_finite(chunk, result, target)
+        is_written = self._format.write_if_finite(chunk, result, target)
         values = target if is_written else self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
-            squares = squares_of(self._format, values)
+            squares = self._format.squares(values)
         code = result.copy() if self._format.rounds else None  # a link is not read while many of its messages are kept
         stored = _StoredSum(digest(result), squares, code, None if math.isfinite(squares) else values)
         if stored.unwritten is None and not is_written:

@@ -5,35 +5,31 @@ The arrays of the finished chunks are the average. Its hashes are theirs, and a 
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from functools import cached_property
-from itertools import accumulate
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.rounding import (
-    Bytes,
-    compiled_squares,
-    decode,
-    encode,
-    encoded_size,
-    is_surely_finite,
-    pays_to_compile,
-)
-from actors.steps.shared.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk, sum_of_squares
+from actors.steps.shared.arrays import Chunk, Float32, chunk_size, sum_of_squares
+from actors.steps.shared.effects import PartRounding
 from actors.steps.shared.setup import StepSetup
-from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import GradientLayout
+from sharding.extensions import Hook
 
+if TYPE_CHECKING:  # it needs torch
+    from sharding.engine.exported_part import ExportedPart
+
+Bytes = npt.NDArray[np.uint8]
+
+EXACT_BITS = 32
 ROUNDED_HOST_S = 14e-9
 EXACT_HOST_S = 15e-9
 """The seconds for each value in which a core of 2 GHz sends its part and takes the sums."""
 
 
-class AverageFormat(Protocol):
+class AverageFormat(ABC):
     """All replicas of a round use the same one."""
 
     length: int
@@ -43,23 +39,45 @@ class AverageFormat(Protocol):
     rounds: bool
     """Whether chunks travel as codes."""
 
+    @abstractmethod
     def span(self, chunk: int) -> slice:
         """Return the elements of a chunk."""
 
+    @abstractmethod
     def encode(self, chunk: int, values: Float32, key: object) -> Chunk:
         """Return the array for a chunk's values. Rounding errors under different keys are independent."""
 
+    @abstractmethod
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
         """Whether an array can be decoded as this chunk, being the sum of at most this many encoded ones."""
 
+    @abstractmethod
     def values(self, chunk: int, array: Chunk) -> Float32:
         """Return the values for an array that fits; read only."""
 
+    @abstractmethod
     def add(self, chunk: int, arrays: Sequence[Chunk]) -> Chunk:
         """Return the array for the sum of two others, without rounding again."""
 
+    def squares(self, values: Float32) -> float:
+        """Return the sum of the squares of a chunk's values in float64."""
+        return sum_of_squares(values)
 
-class ExactFormat:
+    def write_if_finite(self, chunk: int, array: Chunk, out: Float32) -> bool:
+        """Decode an array straight into `out` if that saves a copy and is surely finite. Return whether it was."""
+        return False
+
+    @property
+    def card_bytes(self) -> int:
+        """The bytes of the chunks that a GPU should round while it exports its part; 0 leaves all to the host."""
+        return 0
+
+    def regular_chunks_in(self, room: Bytes) -> dict[int, Chunk]:
+        """Return each of those chunks with its place in that many bytes."""
+        return {}
+
+
+class ExactFormat(AverageFormat):
     """Chunks are float32, as in the vector."""
 
     rounds = False
@@ -79,7 +97,7 @@ class ExactFormat:
 
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
         """Whether an array has the chunk's type and length."""
-        return array.dtype == np.float32 and array.shape == (_length(self.span(chunk)),)
+        return array.dtype == np.float32 and array.shape == (span_length(self.span(chunk)),)
 
     def values(self, chunk: int, array: Chunk) -> Float32:
         """Return the array."""
@@ -91,133 +109,8 @@ class ExactFormat:
         return total
 
 
-class RoundedFormat:
-    """Chunks are bytes: first those of the parameters, which are rounded, then those of the codecs' sums.
-
-    No block of values that are rounded together reaches beyond a row of the layout. So a tensor gets no error from a
-    larger one beside it, and an unused row of the embedding stays zero.
-
-    The sums stay float32, because both sides of a boundary have to learn the same. In most steps none are collected:
-    a chunk of zeros travels as a single zero.
-    """
-
-    rounds = True
-
-    def __init__(self, layout: GradientLayout, bits: int, replicas: int) -> None:
-        self.length = layout.length
-        self.bits = bits
-        self.is_compiled = pays_to_compile(layout.parameters, bits)
-        self._tensors = layout.tensors
-        self._first_blocks = list(accumulate((rows * _blocks(width) for rows, width in layout.tensors), initial=0))
-        self._first_values = list(accumulate((rows * width for rows, width in layout.tensors), initial=0))
-        padded = BLOCK * self._first_blocks[-1]
-        huge = largest if (largest := largest_chunk(padded + layout.sums)) > CHUNK else 0
-        self.chunk_blocks = _blocks(huge or chunk_size(padded, replicas))
-        self._chunk_sums = huge or chunk_size(layout.sums, replicas)
-        self._rounded = -(-self._first_blocks[-1] // self.chunk_blocks)
-        """Number of chunks before the sums."""
-        self.count = self._rounded + -(-layout.sums // self._chunk_sums)
-        self._spans: dict[int, slice] = {}
-
-    def span(self, chunk: int) -> slice:
-        """Return the elements of a chunk."""
-        if chunk >= self._rounded:
-            first = self._first_values[-1] + (chunk - self._rounded) * self._chunk_sums
-            return slice(first, min(self.length, first + self._chunk_sums))
-        if chunk not in self._spans:
-            blocks = self._blocks_of(chunk)
-            self._spans[chunk] = slice(self._first_value(blocks.start), self._first_value(blocks.stop))
-        return self._spans[chunk]
-
-    @cached_property
-    def regular_chunks(self) -> list[int]:
-        """The rounded chunks with `chunk_blocks` full blocks: all but the last, if tensors have the usual sizes."""
-        return [chunk for chunk in range(self._rounded) if _length(self.span(chunk)) == BLOCK * self.chunk_blocks]
-
-    @property
-    def regular_bytes(self) -> int:
-        """The bytes of all those chunks."""
-        return len(self.regular_chunks) * encoded_size(self.chunk_blocks, self.bits)
-
-    def regular_chunks_in(self, room: Bytes) -> dict[int, Chunk]:
-        """Return each of those chunks with its place in that many bytes."""
-        return dict(zip(self.regular_chunks, room.reshape(-1, encoded_size(self.chunk_blocks, self.bits)), strict=True))
-
-    def encode(self, chunk: int, values: Float32, key: object) -> Chunk:
-        """Return the bytes for a chunk's values."""
-        if chunk >= self._rounded:
-            return (values.copy() if values.any() else np.zeros(1, np.float32)).view(np.uint8)
-        if (used_BM := self._used(chunk)) is None:
-            return encode(values.reshape(-1, BLOCK), self.bits, (key, chunk), compiled=self.is_compiled)
-        x_BM = np.zeros(used_BM.shape, np.float32)
-        x_BM[used_BM] = values
-        return encode(x_BM, self.bits, (key, chunk), compiled=self.is_compiled)
-
-    def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
-        """Whether an array is bytes of a possible length."""
-        if array.dtype != np.uint8 or array.ndim != 1:
-            return False
-        if chunk >= self._rounded:
-            return len(array) in (4, 4 * _length(self.span(chunk)))
-        size = encoded_size(len(self._blocks_of(chunk)), self.bits)
-        return len(array) in range(size, terms * size + 1, size)
-
-    def values(self, chunk: int, array: Chunk) -> Float32:
-        """Return the values for bytes that fit; read only."""
-        if chunk >= self._rounded:
-            return np.broadcast_to(array.view(np.float32), _length(self.span(chunk)))
-        blocks = len(self._blocks_of(chunk))
-        terms = array.reshape(-1, encoded_size(blocks, self.bits))
-        terms_TBM = np.empty((len(terms), blocks, BLOCK), np.float32)
-        for term, out_BM in zip(terms, terms_TBM, strict=True):
-            decode(term, self.bits, out_BM, compiled=self.is_compiled)
-        x_BM: Float32 = terms_TBM[0]
-        with np.errstate(all="ignore"):  # the caller finds what is not finite
-            for other_BM in terms_TBM[1:]:
-                x_BM += other_BM
-        return x_BM.reshape(-1) if (used_BM := self._used(chunk)) is None else x_BM[used_BM]
-
-    def write_if_finite(self, chunk: int, array: Chunk, out: Float32) -> bool:
-        """Decode bytes that fit straight into `out`, if they are one term of full blocks, and surely finite."""
-        blocks = len(self._blocks_of(chunk))
-        is_plain = len(out) == BLOCK * blocks and len(array) == encoded_size(blocks, self.bits)
-        if not (self.is_compiled and is_plain and out.flags.c_contiguous and is_surely_finite(array, blocks)):
-            return False
-        decode(array, self.bits, out.reshape(blocks, BLOCK), compiled=True)
-        return True
-
-    def add(self, chunk: int, arrays: Sequence[Chunk]) -> Chunk:
-        """Return bytes for the sum of two others: both of them, unless they are exact."""
-        if chunk < self._rounded:
-            return np.concatenate(arrays)
-        return self.encode(chunk, np.add(*(self.values(chunk, one) for one in arrays)), None)
-
-    def _blocks_of(self, chunk: int) -> range:
-        return range(chunk * self.chunk_blocks, min(self._first_blocks[-1], (chunk + 1) * self.chunk_blocks))
-
-    def _first_value(self, block: int) -> int:
-        tensor = bisect_right(self._first_blocks, block) - 1
-        if tensor == len(self._tensors):
-            return self._first_values[-1]
-        width = self._tensors[tensor][1]
-        row, place = divmod(block - self._first_blocks[tensor], _blocks(width))
-        return self._first_values[tensor] + row * width + place * BLOCK
-
-    def _used(self, chunk: int) -> npt.NDArray[np.bool_] | None:
-        """Return which places of a chunk's blocks hold a value; None if all do, as with the usual sizes of tensors."""
-        blocks = self._blocks_of(chunk)
-        if _length(self.span(chunk)) == BLOCK * len(blocks):
-            return None
-        numbers = np.arange(blocks.start, blocks.stop)
-        first_blocks = np.array(self._first_blocks)
-        tensors = np.searchsorted(first_blocks, numbers, side="right") - 1
-        widths = np.array(self._tensors)[tensors, 1]
-        left = widths - (numbers - first_blocks[tensors]) % -(-widths // BLOCK) * BLOCK
-        return np.asarray(np.arange(BLOCK) < left[:, None], dtype=np.bool_)
-
-
-class ScaledFormat:
-    """Stands in for `RoundedFormat` in a simulation: each element is a chunk. See `StepSetup.chunk_scale`."""
+class ScaledFormat(AverageFormat):
+    """Stands in for a rounded format in a simulation: each element is a chunk. See `StepSetup.chunk_scale`."""
 
     rounds = True
 
@@ -247,11 +140,52 @@ class ScaledFormat:
         return self.encode(chunk, np.add(*(self.values(chunk, array) for array in arrays)), None)
 
 
+class Rounding(ABC):
+    """What an extension supplies for averages with fewer bits than `EXACT_BITS`."""
+
+    def __init__(self, bits: int) -> None:
+        self.bits = bits
+
+    @abstractmethod
+    def format_of(self, layout: GradientLayout, replicas: int) -> AverageFormat:
+        """Return the format of an average of at least two replicas."""
+
+    @abstractmethod
+    def vector_bytes(self, layout: GradientLayout) -> int:
+        """Return the bytes of one vector without the codecs' sums, but for 8 bytes a chunk."""
+
+    @abstractmethod
+    def largest_chunk_bytes(self, layout: GradientLayout) -> int:
+        """Return the bytes that a chunk has at most, with any number of replicas."""
+
+    @abstractmethod
+    def pays_to_compile(self, parameters: int) -> bool:
+        """Whether a stage of this size should call `compile` before its first average."""
+
+    @abstractmethod
+    def compile(self) -> None:
+        """Load the compiled loops. That takes seconds, so call it beside the event loop."""
+
+    @abstractmethod
+    def rounded_on_card(
+        self, part: ExportedPart, layout: GradientLayout, request: PartRounding, room: Bytes | None
+    ) -> Bytes | None:
+        """Return `GradientExported.rounded`, in `room` if there is one; None if the host has to round the part."""
+
+
+_ROUNDING: Hook[type[Rounding]] = Hook("actors", "averaging_hooks", "BlockRounding")
+
+
+def rounding_to(bits: int) -> Rounding:
+    """Return what rounds averages to fewer bits than `EXACT_BITS`. Raises MissingExtensionError."""
+    return _ROUNDING.require(f"averaging.bits={bits}")(bits)
+
+
 def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageFormat:
     """Return the format of an average of this many replicas. A single one sends nothing, so it rounds nothing."""
-    if bits == 32 or replicas < 2:
+    if bits == EXACT_BITS or replicas < 2:
         return ExactFormat(layout.length, replicas)
-    return RoundedFormat(layout, bits, replicas)
+    return rounding_to(bits).format_of(layout, replicas)
 
 
 def format_of_step(setup: StepSetup, stage: int, step: int, length: int, replicas: int) -> AverageFormat:
@@ -272,12 +206,6 @@ def decoded(format_: AverageFormat, chunks: Iterable[Chunk]) -> Float32:
     return vector
 
 
-def squares_of(format_: AverageFormat, values: Float32) -> float:
-    """Return the sum of the squares of a chunk's values in float64, by compiled code where the format uses that."""
-    is_compiled = isinstance(format_, RoundedFormat) and format_.is_compiled
-    return compiled_squares(values) if is_compiled else sum_of_squares(values)
-
-
 def without_values(vector: Float32) -> Float32:
     """Return what stands for a vector of which only the codes are kept. It has its length, and takes no memory."""
     return np.broadcast_to(np.float32(np.nan), len(vector))
@@ -285,23 +213,11 @@ def without_values(vector: Float32) -> Float32:
 
 def rounded_bytes(layout: GradientLayout, bits: int) -> int:
     """Return the bytes of one vector without the codecs' sums, but for 8 bytes a chunk."""
-    return 4 * layout.parameters if bits == 32 else encoded_size(_all_blocks(layout), bits)
+    if bits == EXACT_BITS:
+        return 4 * layout.parameters
+    return rounding_to(bits).vector_bytes(layout)
 
 
-def largest_rounded_chunk(layout: GradientLayout, bits: int) -> int:
-    """Return the bytes that a chunk of a rounded average has at most, with any number of replicas."""
-    blocks = _all_blocks(layout)
-    largest = largest_chunk(BLOCK * blocks + layout.sums)
-    return max(2 * encoded_size(min(blocks, _blocks(largest)), bits), 4 * min(layout.sums, largest))
-
-
-def _all_blocks(layout: GradientLayout) -> int:
-    return sum(rows * _blocks(width) for rows, width in layout.tensors)
-
-
-def _blocks(values: int) -> int:
-    return -(-values // BLOCK)
-
-
-def _length(span: slice) -> int:
+def span_length(span: slice) -> int:
+    """Return the number of elements in a chunk's span."""
     return int(span.stop - span.start)

@@ -19,7 +19,8 @@ from typing import Any
 import numpy as np
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkTask, SliceOut
-from actors.steps.averaging.formats import RoundedFormat, decoded, format_of_step, without_values
+from actors.steps.averaging.formats import decoded, format_of_step, without_values
+from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
@@ -331,10 +332,7 @@ class ReplicaRound(Part):
         context.out.append(ExportGradient(context.step, self._exports, alone, order.length, self._rounding))
 
     def _rounding_of(self, order: StartAveraging) -> PartRounding | None:
-        """Return how a GPU may quantise the gradient during the export; None if that is left to the host.
-
-        A GPU produces the bytes of the compiled format, which only large stages use.
-        """
+        """Return how a GPU may quantise the gradient during the export; None if that is left to the host."""
         context = self._context
         layouts = context.setup.gradient_layouts
         stage = context.me.stage
@@ -342,9 +340,9 @@ class ReplicaRound(Part):
             return None
         cut_for = self._cut_for if self._final else self._rules.cut_for(order)
         format_ = format_of_step(context.setup, stage, order.step, layouts[stage].length, cut_for)
-        if not (isinstance(format_, RoundedFormat) and format_.is_compiled and format_.regular_chunks):
+        if not format_.card_bytes:
             return None
-        return PartRounding(cut_for, self._rules.rounding_key(order), format_.regular_bytes)
+        return PartRounding(cut_for, self._rules.rounding_key(order), format_.card_bytes)
 
     def _outsiders(self, group: Sequence[str]) -> list[str]:
         """Return the participants outside the round that could ask for an average, to apply it later."""
@@ -379,8 +377,8 @@ class ReplicaRound(Part):
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), self._cut_for)
         self._reduce = self._rules.all_reduce(order, values, squares, format_, self._final)
         self._reduce.smallest_offloaded = context.setup.smallest_offloaded
-        if rounded is not None and isinstance(format_, RoundedFormat):
-            needed = PartRounding(self._cut_for, self._reduce.key, format_.regular_bytes)
+        if rounded is not None:
+            needed = PartRounding(self._cut_for, self._reduce.key, format_.card_bytes)
             if needed == self._rounding:  # a newer order may have changed the group since the export began
                 self._reduce.rounded = format_.regular_chunks_in(rounded)
         self._final = ()

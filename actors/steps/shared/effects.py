@@ -86,7 +86,7 @@ class PartRounding:
     """The number of replicas for which the chunks are cut."""
     key: tuple[int, int]
     size: int
-    """The bytes of the chunks that a card rounds: `RoundedFormat.regular_bytes`."""
+    """The bytes of the chunks that a card rounds: `AverageFormat.card_bytes`."""
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ def _in(folder: str, *names: str) -> tuple[str, ...]:
 
 
 AREAS = (
-    Area("averaging", ("actors/steps/averaging/*.py",)),
+    Area("averaging", ("actors/steps/averaging/*.py", "actors/rounding/*.py")),
     Area("steps", ("actors/steps/*.py",)),
     Area("membership", ("actors/membership/*.py",)),
     Area("participant", (*_in("actors/participant/storage", "acceptor_file", "stable_storage"),

@@ -6,6 +6,7 @@ exchange their results as they go. Passes may differ by rounding. Weights must h
 
 from __future__ import annotations
 
+from actors.steps.averaging.formats import average_format
 import gc
 import json
 import math
@@ -22,7 +23,8 @@ import torch
 from safetensors.torch import save_file
 
 from actors.shards.memory_fit import stage_memory
-from actors.steps.averaging.formats import RoundedFormat, decoded
+from actors.steps.averaging.formats import decoded
+from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.shared.verdict import TOLERANCE
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
@@ -256,7 +258,7 @@ def _open_run(replica: Replica, result: TrialResult) -> None:
             layout = gradient_layout(config.model, engine.spec.stage, config.codec)
             both = replica.exchange(engine.export_round(step, 1))
             result.compare("update", _distance(*(part[: layout.parameters] for part in both)), MUON_TOLERANCE)
-            format_ = RoundedFormat(layout, config.averaging.bits, 2)
+            format_ = average_format(layout, config.averaging.bits, 2)
             total = both[0] + both[1]
             codes, _ = replica.exchange([format_.encode(n, total[format_.span(n)], step) for n in range(format_.count)])
             engine.apply_round(decoded(format_, codes), step, 1)

@@ -6,6 +6,7 @@ those import Ray, and they import a feature only once the config asks for it.
 
 from __future__ import annotations
 
+from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from operator import attrgetter
@@ -118,6 +119,8 @@ def check_extensions(config: RunConfig) -> None:
     for name in EXTENSION_SETTINGS:
         if name not in carried_out and attrgetter(name)(config):
             raise MissingExtensionError.needed_by(name)
+    if config.averaging.bits < EXACT_BITS:
+        rounding_to(config.averaging.bits)
 
 
 def kind_of_site(config: RunConfig) -> SiteKind:

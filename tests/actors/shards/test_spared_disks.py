@@ -13,9 +13,10 @@ from actors.shards.shard import Shard
 from actors.shards.storage import live_tensors
 from actors.shards.storage.part_saver import _with_empty_averages, saved_inventory
 from actors.shards.storage.state_saver import snapshot_folder, store_round
-from actors.steps.averaging import rounding
+from actors.rounding import blocks as rounding
 from actors.steps.averaging.allreduce import AllReduce
-from actors.steps.averaging.formats import RoundedFormat, decoded
+from actors.steps.averaging.formats import decoded
+from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.shared import effects, events
 from checkpoint.states import snapshot_folder as folders

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.averaging import formats
+from actors.rounding import rounded_format
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.shared.effects import Send
 from sharding.config import AveragingConfig
@@ -32,10 +32,10 @@ def flowing_rounds():
 @pytest.mark.parametrize("play", [exact_rounds, flowing_rounds])
 def test_a_cards_chunks_are_sent_and_are_those_of_the_host(play, monkeypatch):
     """The worlds round a single value. Here its chunk passes for a regular one of a large stage."""
-    monkeypatch.setattr(formats.RoundedFormat, "regular_chunks", [0])
-    monkeypatch.setattr(formats, "pays_to_compile", lambda parameters, bits: True)
-    monkeypatch.setattr(formats, "compiled_squares", formats.sum_of_squares)
-    monkeypatch.setattr("actors.steps.averaging.rounding.why_not_compiled", lambda: "it takes seconds")
+    monkeypatch.setattr(rounded_format.RoundedFormat, "regular_chunks", [0])
+    monkeypatch.setattr(rounded_format, "pays_to_compile", lambda parameters, bits: True)
+    monkeypatch.setattr(rounded_format, "compiled_squares", rounded_format.sum_of_squares)
+    monkeypatch.setattr("actors.rounding.blocks.why_not_compiled", lambda: "it takes seconds")
     of_cards = []
     sent = []
     export = shards._gradient
@@ -45,7 +45,7 @@ def test_a_cards_chunks_are_sent_and_are_those_of_the_host(play, monkeypatch):
         event = export(engine, request)
         if request.rounding is None:
             return event
-        format_ = formats.RoundedFormat(LAYOUT, 4, request.rounding.replicas)
+        format_ = rounded_format.RoundedFormat(LAYOUT, 4, request.rounding.replicas)
         of_cards.append(format_.encode(0, event.values[format_.span(0)], request.rounding.key))
         return replace(event, rounded=of_cards[-1])
 

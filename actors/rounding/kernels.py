@@ -1,4 +1,4 @@
-"""The inner loops of `rounding.py`, compiled by Numba. They decode to the same bits, several times as fast.
+"""The inner loops of `blocks.py`, compiled by Numba. They decode to the same bits, several times as fast.
 
 numpy needs about twenty passes over a group. Here, a tile of blocks stays in the first cache from start to end.
 Importing this module compiles it, which takes seconds the first time. So only large stages use it.
@@ -14,8 +14,8 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging import lanes
-from actors.steps.averaging.lanes import LANES
+from actors.rounding import lanes
+from actors.rounding.lanes import LANES
 from actors.steps.shared.arrays import Float32
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.compiled_loops import compiled

@@ -4,7 +4,7 @@ They are LLVM's portable vectors: one register with AVX-512, two with AVX2, four
 rounds once in each lane, as the scalar one does. The functions work only in compiled code, on contiguous arrays.
 Offsets count elements of the flattened array, and nothing checks them.
 
-Numba's cache sees only the file of a kernel. After a change here, delete `__pycache__/rounding_kernels.*`.
+Numba's cache sees only the file of a kernel. After a change here, delete `__pycache__/kernels.*`.
 """
 
 from __future__ import annotations

@@ -21,12 +21,12 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
+from actors.steps.averaging.formats import Bytes
 from actors.steps.shared.arrays import Float32, sum_of_squares
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.plan.memory import COMPILED_FROM
 
-Bytes = npt.NDArray[np.uint8]
 Signs = npt.NDArray[np.int8]
 
 SEED_BYTES = 8
@@ -54,9 +54,9 @@ def pays_to_compile(parameters: int, bits: int) -> bool:
 @cache
 def kernels() -> ModuleType:
     """Return the compiled loops. The first call takes seconds, so a participant makes it beside its event loop."""
-    from actors.steps.averaging import rounding_kernels
+    from actors.rounding import kernels as compiled_loops
 
-    return rounding_kernels
+    return compiled_loops
 
 
 @cache

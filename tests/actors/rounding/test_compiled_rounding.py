@@ -7,7 +7,7 @@ import numba
 import numpy as np
 import pytest
 
-from actors.steps.averaging import rounding
+from actors.rounding import blocks as rounding
 
 KERNEL = """
 from sharding.compiled_loops import compiled
