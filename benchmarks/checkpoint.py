@@ -142,7 +142,8 @@ def _write_start(store: Store, config: RunConfig, trustees: list[PrivateKey]) ->
 
 
 def _engine(config: RunConfig, stages: int, stage: int) -> StageEngine:
-    from sharding.engine.engine import EngineSpec, StageEngine
+    from sharding.engine.engine import StageEngine
+    from sharding.engine.spec import EngineSpec
 
     part = partition(config.model, stages)[stage]
     train = TrainConfig(steps=STEPS)

@@ -10,7 +10,7 @@ from actors.inference.shard_calls import Generate, KeepCopies, LoadPublished, lo
 from actors.interface.spec import ParticipantSpec
 from actors.shards.extension import ShardCall, ShardExtension
 from actors.shards.memory_fit import free_memory
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.copies import CommitCopies
 from sharding.generation.drafting import Drafting, load_draft_model
 from sharding.generation.engine import ServingEngine

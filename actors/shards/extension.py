@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
-    from sharding.engine.engine import EngineSpec
+    from sharding.engine.spec import EngineSpec
 
 
 PARAMETER = "model."

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from actors.steps.shared.endpoints import Endpoint
     from actors.steps.shared.events import ShardAnswer
     from actors.steps.shared.shard_jobs import Job
-    from sharding.engine.engine import EngineSpec
+    from sharding.engine.spec import EngineSpec
 
 ACTIVITIES = {
     JobKind.FORWARD: Activity.FORWARD,
@@ -151,7 +151,8 @@ class ShardProcess:
 
     def _build(self, endpoint: Endpoint | None) -> BuiltStage:
         from actors.shards.direct.start import prepare_backends, start_links
-        from sharding.engine.engine import EngineSpec, StageEngine
+        from sharding.engine.engine import StageEngine
+        from sharding.engine.spec import EngineSpec
 
         spec = self._spec
         spans_nodes = spec.direct is not None and not is_loopback(spec.direct.host)

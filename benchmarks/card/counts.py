@@ -32,7 +32,9 @@ from sharding import accelerators
 from sharding.codecs.base import Array
 from sharding.devices import Device, DeviceProperties
 from sharding.engine import engine as engines
+from sharding.engine import placement, stage_updates
 from sharding.engine.named_state import NamedState
+from sharding.engine.spec import EngineSpec
 from sharding.model import kernels
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.plan.memory import GPU_CONTEXT
@@ -175,13 +177,13 @@ class _MetaCard(accelerators.Accelerator):
 def _meta_card(memory_bytes: int, counter: _Counter) -> Iterator[None]:
     flash = torch.ops.aten._scaled_dot_product_flash_attention
     replaced: list[tuple[Any, str, Any]] = [
-        *(
-            (engines, name, MagicMock())
-            for name in ("join_group", "free_spare_buffers", "CommonState", "ParameterHash")
-        ),
-        (engines, "choose_device", lambda _: "meta"),
-        (engines, "prepare_device", lambda *_: Device("card", "bf16")),
-        (engines, "form_groups", lambda *_, **__: LocalRanks()),
+        (engines, "CommonState", MagicMock()),
+        (engines, "ParameterHash", MagicMock()),
+        (stage_updates, "free_spare_buffers", MagicMock()),
+        (placement, "join_group", MagicMock()),
+        (placement, "choose_device", lambda _: "meta"),
+        (placement, "prepare_device", lambda *_: Device("card", "bf16")),
+        (placement, "form_groups", lambda *_, **__: LocalRanks()),
         (NamedState, "load_parameters", MagicMock()),
         (accelerators, "CPU", _MetaCard(memory_bytes)),
         (kernels, "scaled_dot_product_attention", lambda q, k, v, **_: flash(q, k, v, is_causal=True)[0]),
@@ -200,7 +202,7 @@ def microbatch_work(config: RunConfig, stage: StageSpec, card_bytes: int, docume
     counter = _Counter()
     labels_BT = labels_of(documents)
     with _meta_card(card_bytes, counter):
-        engine = engines.StageEngine(engines.EngineSpec(**Sections.taken_from(config), stage=stage))
+        engine = engines.StageEngine(EngineSpec(**Sections.taken_from(config), stage=stage))
         engine.checks.measures = True
         engine.guard.is_on = True
         codecs = engine._codecs

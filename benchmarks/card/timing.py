@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from benchmarks.card.counts import DOCUMENTS, LATE_STEP, labels_of
 from orchestrator.config.run_config import RunConfig
 from sharding.config import ModelConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.model.stage import build_stage
 from sharding.packed_rows import text_positions
 from sharding.plan.partition import StageSpec

@@ -25,7 +25,8 @@ from actors.steps.shared.setup import ConsensusConfig
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.home import Home
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from tests.worlds.runtime.numpy_model import FINGERPRINT, base_spec
 from tests.worlds.runtime.world import RuntimeWorld

@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 
 from actors.steps.shared.arrays import rank_ranges
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.interface import Engine
+from sharding.engine.spec import EngineSpec
 
 RANKS = 2
 

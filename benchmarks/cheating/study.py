@@ -17,7 +17,8 @@ from benchmarks.cheating.plain_run import new_shard, train, validation_loss
 from benchmarks.cheating.split_engine import Ranks, SplitEngine
 from benchmarks.wan.sized_engine import SizedEngine
 from sharding.config import DENSE, AveragingConfig, CodecConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 
 # Of a run; the step from which one member cheats; after how many more it counts as never caught.
 STEPS = 100

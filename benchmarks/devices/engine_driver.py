@@ -10,7 +10,8 @@ import numpy as np
 from benchmarks.devices.activations import encoded, random_activation
 from benchmarks.devices.rank_settings import RankSettings
 from sharding.config import DENSE, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import StageSpec, partition
 from sharding.train_config import TrainConfig
 

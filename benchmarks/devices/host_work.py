@@ -19,7 +19,7 @@ import torch
 from benchmarks.devices.pretended_gpu import Counts, PretendedGpu, pretend
 from benchmarks.families.tiny_models import save_tiny_model
 from sharding.config import FrozenType, ModelConfig
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.generic import experts

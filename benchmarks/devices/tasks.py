@@ -33,7 +33,7 @@ def held_bytes(settings: RankSettings, rank: int) -> Round:
         batches.update()
         held: list[Any] = list(engine._parameters.values())
         held += [one.ds_tensor for one in held if hasattr(one, "ds_tensor")]  # its part with ZeRO 3
-        optimizer = getattr(engine._optimizer, "optimizer", engine._optimizer)
+        optimizer = getattr(engine._updates.optimizer, "optimizer", engine._updates.optimizer)
         held += [master for group in optimizer.param_groups for master in group["params"]]
         held += [value for state in optimizer.state.values() for value in state.values()]
         storages = [

@@ -29,7 +29,8 @@ from benchmarks.families.equality import SETTINGS
 from orchestrator.config.loading import load
 from sharding.accelerators import accelerator
 from sharding.engine.accumulator import sum_of_squares
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections
 from sharding.zero.heap import keep_heap

@@ -19,7 +19,8 @@ from orchestrator.artifacts.export.saved_model import SavedModel, open_saved_mod
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.plan.partition import partition

@@ -16,7 +16,8 @@ from benchmarks.devices.pretended_gpu import PretendedGpu, pretend
 from benchmarks.devices.rank_settings import RankSettings
 from benchmarks.large.shapes import shape_of, write_model
 from sharding.config import FrozenType, ModelConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.memory import Microbatches, estimate_memory
 from sharding.plan.partition import partition

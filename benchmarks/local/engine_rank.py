@@ -10,7 +10,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from orchestrator.config.run_config import RunConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.named_sums import NO_SUMS, load_signs
 from sharding.plan.partition import whole_stage
 from sharding.plan.tensor_split import proportional_ranges

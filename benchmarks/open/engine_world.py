@@ -24,7 +24,8 @@ from benchmarks.cheating.checked_run import COMPUTE_S, MODEL, MakeEngine, Source
 from orchestrator.testing.home import Home
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from tests.worlds.runtime.world import RuntimeWorld
 
 INTERVAL = 8

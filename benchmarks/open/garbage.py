@@ -10,7 +10,8 @@ from actors.interface.fault_schedule import LATER_CHEATS, Lie
 from actors.interface.spec import ParticipantSpec
 from benchmarks.open.engine_world import INTERVAL, OpenEngineWorld, open_spec
 from orchestrator.testing.home import Home
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 
 SEEDS = (1, 2)
 MICROBATCHES = 12

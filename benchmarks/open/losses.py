@@ -24,7 +24,8 @@ from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Home
 from sharding.codecs.base import Array
 from sharding.codecs.whole_model import Crossings
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.model.stage import whole_model
 from sharding.plan.partition import trained_parameters
 from tests.worlds.runtime.faults import begin

@@ -39,8 +39,9 @@ from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.engine import host_copies, weight_update
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.process_group import import_deepspeed
+from sharding.engine.spec import EngineSpec
 from sharding.optimizers import reproducible
 from sharding.sections import Sections
 from sharding.zero.heap import return_freed_memory

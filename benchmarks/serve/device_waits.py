@@ -12,7 +12,7 @@ from benchmarks.devices.pretended_gpu import PretendedGpu, pretend
 def waits_of_a_batch(gpu: PretendedGpu, sequences: int = 32) -> tuple[int, int]:
     """Return the most waits and operations of either of two stages, for answers with all options of sampling."""
     from sharding.config import ModelConfig
-    from sharding.engine.engine import EngineSpec
+    from sharding.engine.spec import EngineSpec
     from sharding.generation.batch import Batch, BatchResult, NewSequence
     from sharding.generation.engine import ServingEngine
     from sharding.local_config import LocalConfig

@@ -14,7 +14,7 @@ import torch
 import transformers
 
 from sharding.config import ModelConfig
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.generation.products import Product

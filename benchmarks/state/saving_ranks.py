@@ -38,7 +38,8 @@ from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import initial_specs
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.sections import Sections
 from sharding.zero.heap import trim_heap
 

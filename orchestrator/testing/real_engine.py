@@ -7,7 +7,8 @@ from pathlib import Path
 
 from actors.interface.role import role_of, spares_disks
 from actors.interface.spec import ParticipantSpec
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.sections import Sections
 
 

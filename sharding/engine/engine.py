@@ -1,16 +1,16 @@
-"""One shard of a stage: a DeepSpeed engine holds and updates the state, an `Accumulator` sums the gradients.
+"""One shard of a stage. `StageEngine` has the calls of a step in their order: the passes, the export, the update.
 
-The engine owns parameters, optimizer state, their partitioning (ZeRO, Rajbhandari et al. 2020) and offload. Its
-gradient accumulation is not used: it assumes that each forward is followed by its backward, while a pipeline has
-several microbatches in flight; gradients would be wrong, in part without an error. Instead:
+DeepSpeed only holds the state. Its gradient accumulation assumes that each forward is followed by its backward, while a
+pipeline has several microbatches in flight; gradients would be wrong, in part without an error. Instead:
 
-1. Forward passes call the stage's module, and `torch.autograd.grad` gives the gradients to the accumulator.
-2. At a commit, `WeightUpdate` applies the average to the engine's master weights and optimizer state.
+1. Forward passes call the stage's module, and `torch.autograd.grad` gives the gradients to an `Accumulator`.
+2. At a commit, `StageUpdates` applies the average to the master weights and the optimizer's state.
 
-A single rank without offload needs none of that, and has `MasterWeights` instead.
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
 Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
 `StagePairs` has what preference tuning adds.
+
+The engine is built by `placement.py`, `stage_slice.py`, `stage_updates.py` and `construction.py`, in this order.
 
 Legend: B batch, T tokens, D hidden size.
 """
@@ -18,146 +18,75 @@ Legend: B batch, T tokens, D hidden size.
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
-from sharding.config import DENSE, CodecConfig
 from sharding.engine.accumulator import Accumulator, flat_part, sum_of_squares
 from sharding.engine.averaged_weights import AveragedWeights, names_in_checkpoints, saved_name
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.calibration_step import CalibrationStep
-from sharding.engine.card_room import CardRoom, choose_and_explain_sums
+from sharding.engine.card_room import CardRoom
 from sharding.engine.card_trial import averaging_device
 from sharding.engine.checks import StageChecks
 from sharding.engine.common_state import CommonState
-from sharding.engine.compilation import Compilation
-from sharding.engine.custom_updates import inner_updates, outer_updates
-from sharding.engine.device_choice import choose_device, prepare_device
-from sharding.engine.divided_update import DividedUpdate
+from sharding.engine.construction import (
+    build_passes,
+    build_weight_gradients,
+    compile_kernels,
+    connect_ranks,
+    divide_room,
+    plan_gradient_sums,
+)
+from sharding.engine.custom_updates import outer_updates
 from sharding.engine.evaluation_weights import EvaluationWeights
 from sharding.engine.exported_part import ExportedPart
-from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
+from sharding.engine.host_copies import copy_values, host_tensor, to_host
 from sharding.engine.interface import Engine
-from sharding.engine.named_state import EMA, Holding, NamedState, OwnedTensor, SliceAddress, StateSlice, initial_state
+from sharding.engine.named_state import EMA, Holding, OwnedTensor, SliceAddress, StateSlice, initial_state
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
-from sharding.engine.passes import Microbatch, StageInput, StagePasses, StepWork
-from sharding.engine.process_group import connect_groups, import_deepspeed, join_group, keep_compiler_off
-from sharding.engine.rank_waits import wait_for_ranks
-from sharding.engine.single_rank import MasterWeights, needs_deepspeed
+from sharding.engine.passes import Microbatch, StageInput, StepWork
+from sharding.engine.placement import Placement, place_shard
 from sharding.engine.slice_sums import SlicedGradient
+from sharding.engine.spec import EngineSpec
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
-from sharding.engine.weight_update import WeightUpdate, groups_by_name
-from sharding.limits import allowed_cores
+from sharding.engine.stage_slice import build_slice
+from sharding.engine.stage_updates import StageUpdates
 from sharding.measurement.device import peak_flops, peak_memory
-from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.measurement.stopwatch import Activity
 from sharding.model.attention_probe import AttentionProbe
-from sharding.model.custom_loss import CustomLoss
-from sharding.model.dropout import AdapterDropout
-from sharding.model.initial_values import InitialValues, zero_values
+from sharding.model.initial_values import InitialValues
 from sharding.model.interface import StageModule
-from sharding.model.kernel_cache import add_kernels
-from sharding.model.kernel_trials import KernelShapes
-from sharding.model.loading import frozen_layers
 from sharding.model.named_sums import PassSums
-from sharding.model.not_finite import NotFiniteTracer
 from sharding.model.preference import PreferenceLoss
-from sharding.model.stage import build_stage
-from sharding.optimizers.builder import build_matrix_updates, build_optimizer
 from sharding.optimizers.ema import share_of_new_weights
-from sharding.optimizers.groups import set_learning_rate
-from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
 from sharding.parallel.context import TokenShare
 from sharding.parallel.local_ranks import (
     LocalRanks,
-    ModelParallelUnit,
     calm_gloo_threads,
-    form_groups,
-    shares_by_speed,
 )
-from sharding.parallel.slices import parameter_slices
-from sharding.parallel.weight_gradients import WeightGradients
-from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.gradient_sums import GradientSums
-from sharding.plan.holders import holds_lean
-from sharding.plan.memory import MemoryEstimate
 from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.optimizer_traits import traits
 from sharding.plan.pairs import PairPlan, PassId
-from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
+from sharding.plan.partition import trained_parameters
 from sharding.plan.rounds import stage_clip_factor
 from sharding.plan.steering import Steering
-from sharding.plan.tensor_split import proportional_ranges
-from sharding.sections import Alias, Sections, accepts_aliases
-from sharding.train_config import ScheduleName, TrainConfig
-from sharding.zero.deepspeed_config import deepspeed_config
-from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
-from sharding.zero.kept_weights import allow_own_experts, drop_leaf_hooks, gather_groups, keep_gathered
-from sharding.zero.offloaded_start import partition_on_host
-from sharding.zero.spare_buffers import free_spare_buffers
 
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
-OFFLOAD_THREADS = 4
-"""The threads that update offloaded weights while a GPU waits, unless `local.threads` are more. This many saturate the
-memory bandwidth."""
-
-
-@accepts_aliases(
-    "model stage optimizer seed total_steps local rank rendezvous codec codec_steps averaging num_microbatches"
-)
-@dataclass(frozen=True, kw_only=True)
-class EngineSpec(Sections):
-    """The settings of one shard."""
-
-    stage: StageSpec
-    train: TrainConfig = field(default_factory=lambda: TrainConfig(num_microbatches=1))
-    rank: int = 0
-    """Local rank, 0 to local.world_size - 1; see `sharding.parallel.local_ranks`."""
-    rendezvous: str = ""
-    """Path of the file store through which the ranks form their process group; unused with one rank."""
-    codec: CodecConfig = DENSE
-    """How tensors travel to and from other stages."""
-    codec_steps: CodecSteps = field(default_factory=CodecSteps)
-    """The steps that calibrate or check the codec. Those that calibrate come on top of `total_steps`."""
-    first_step: int = 0
-    first_sample: int = 0
-    """Where a resumed run begins. A preference-tuning run knows from them which pairs a microbatch has."""
-    rarely_steps: bool = False
-    """Whether the engine mostly applies the averages of others, and may never take a step of its own."""
-    shares_state: bool = False
-    """With local steps: whether other processes can read the common weights, so that no file has to be written."""
-    in_flight: int = 1
-    """The microbatches that it may have between their forward and their backward pass, for estimates of memory."""
-    needed_memory: MemoryEstimate | None = None
-    """The least that the shard needs with all duties of its participant; None if it has none but to compute."""
-    memory_share: float = 1.0
-    """The participant's share of the memory that it computes in, if others use that, too. With 0 it has no room."""
-    reserved_bytes: int = 0
-    """The room on its GPU that activations have to leave for direct links."""
-    spans_nodes: bool = False
-    """Whether NCCL also connects it to other nodes, so that the user's settings for their network apply."""
-    taken_kernels: tuple[str, ...] = ()
-    """Files with what other participants have compiled; see `sharding.model.kernel_cache`."""
-
-    seed = Alias[int]("train.seed")
-    total_steps = Alias[int]("train.steps")
-    num_microbatches = Alias[int]("train.num_microbatches")
 
 
 @dataclass(frozen=True)
@@ -199,297 +128,104 @@ class StageEngine(Engine):
         self.spec = spec
         self.steering = Steering.of(spec, spec.codec_steps)
         """The settings of each step. Whoever drives the engine replaces it when the run is steered."""
-        self._local = spec.local.for_device()
-        # Only the built-in blocks have `Kernels`. Others are compiled as a whole on demand, and share loss and update.
-        has_kernels = not (spec.model.generic or spec.model.block)
-        self._compiles_blocks = self._local.compile is True and not has_kernels
-        deepspeed = self._connect_ranks()
+        placement = place_shard(spec)
+        self.device = placement.device
+        self.computes_on = placement.computes_on
+        """The device's name, and the type that it computes with."""
+        self._ranks = placement.ranks
 
-        self._is_dormant = (
-            spec.rarely_steps and self.device == "cpu" and holds_lean(spec, self.computes_on.compute_type)
-        )
-        if self._is_dormant:  # it only applies the averages of others, so it needs neither ZeRO nor offload
-            self._local = replace(self._local, zero_stage=0, offload="none")
+        # The weights and the optimizer's state take their memory first.
         initial_values = InitialValues(spec.model, spec.seed)
-        stage = self._build_slice(initial_values)
-        self._set_up_updates(stage, deepspeed)
-        self._load_master_weights(initial_values)
+        stage = build_slice(spec, placement, initial_values)
+        self.frozen_layers = stage.frozen_layers
+        """The layers whose weights are no parameters. Generation shares these weights."""
+        self._parameters = stage.parameters
+        self._slices = stage.slices
+        self._shapes = stage.shapes
+        self._balance = stage.module.balance
+        self._updates = StageUpdates(spec, placement, stage)
+        self._named = self._updates.named
+        self._codecs = StageCodecs(
+            spec.codec, spec.model, spec.stage, placement.compute_type, self.device, spec.averaging
+        )
+        self._updates.load_master_weights(initial_values)
+        connect_ranks(placement, self._updates)
 
-        # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
-        accelerator(self.device).release_cache()
-        zero_group = getattr(self._optimizer, "dp_process_group", None)
-        exchanging = (self._ranks.context.processes, self._ranks.expert.processes)
-        connect_groups((*self._ranks.process_groups, zero_group), exchanging, self.device)
-        # From here on, the memory that the GPU reports as free is there for gradients and activations.
-        self._set_up_gradient_sums(stage)
-        self._set_up_passes(stage)
-        self._set_up_averages()
+        # Gradients and activations get what is left.
+        self._set_up_gradients(placement, stage.module)
+        self._work = StepWork()
+        room = divide_room(spec, placement, stage.module, self.sums, self._work)
+        self._set_up_passes(placement, stage.module, room)
+        self._set_up_averages(placement, stage.trained_shapes)
 
         self.checks: StageChecks = StageChecks(
             self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
         )
         hashed = self._named if self._common is None else self._common
-        self._hash = ParameterHash(hashed, self._parameters, self._frozen_hash, self._trained_count, self.device)
+        trained_count = trained_parameters(spec.model, spec.stage)
+        self._hash = ParameterHash(hashed, self._parameters, stage.frozen_hash, trained_count, self.device)
         self.own_state: OwnState | None = None
         """Saves and loads this rank's part of the state, if there are several ranks."""
-        if self._local.world_size > 1:
+        if placement.local.world_size > 1:
             self.own_state = self._new_own_state()
             calm_gloo_threads()  # all process groups are formed by now
-        compiles_kernels = self._local.compile and (has_kernels or self.device == "cuda")
-        self.compilation = self._compile(stage) if compiles_kernels else None
+        self.compilation = compile_kernels(spec, placement, stage.module, self._updates, room)
         """Chooses between eager and compiled kernels, if this shard compiles them."""
-        trim_heap(self._trained_count)
+        trim_heap(trained_count)
 
-    # Construction
-
-    def _connect_ranks(self) -> Any:
-        """Choose the device, and form the local process groups. Return DeepSpeed, or None if it is not needed."""
-        spec = self.spec
-        local = self._local
-        self.device = choose_device(local.device)
-        self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
-        """The device that computes what must have the same bits on all replicas."""
-        self.stopwatch = Stopwatch(mark=accelerator(self.device).mark)
-        """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
-        torch.set_num_threads(local.threads)
-        if not self._compiles_blocks:
-            keep_compiler_off()
-        deepspeed = import_deepspeed(self.device, compiles=self._compiles_blocks) if needs_deepspeed(local) else None
-        join_group(spec.rank, local.world_size, spec.rendezvous, self.device, spans_nodes=spec.spans_nodes)
-        self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
-        """The device's name, and the type that it computes with."""
-        self._ranks = form_groups(spec.rank, replace(local, tensor_shares=list(self._tensor_weights())))
-        return deepspeed
-
-    @property
-    def _starts_on_host(self) -> bool:
-        """Whether ZeRO 3 offloads the parameters, so that the stage must never be on the GPU as a whole."""
-        return self._local.zero_stage == 3 and self._local.offload != "none" and self.device != "cpu"
-
-    def _build_slice(self, initial_values: InitialValues) -> StageModule:
-        """Build this rank's slice of the stage, and note which of its parameters are trained."""
-        spec = self.spec
-        local = self._local
-        ranks = self._ranks
-        compute_type = self.computes_on.compute_type
-        computed_model = replace(spec.model, dtype=compute_type)
-        # Master weights of another type are loaded later, and fill the module. Only frozen weights are needed before.
-        first_values = initial_values if compute_type == spec.model.dtype or spec.model.lora_rank else zero_values
-        stage = build_stage(
-            computed_model,
-            spec.stage,
-            spec.seed,
-            self.device,
-            ranks.tensor,
-            first_values,
-            offloaded=self._starts_on_host,
-            expert_ranks=ranks.expert,
-            context_ranks=ranks.context,
-        )
-        self.frozen_layers = frozen_layers(stage)
-        """The layers whose weights are no parameters. Generation shares these weights."""
-        wait_for_ranks(stage_parameters(spec.model, spec.stage))
-        self._frozen_hash = initial_values.frozen_hash(ranks.slices, self.device)
-        stage.activation_checkpointing = local.recomputes
-        if stage.head is not None:
-            stage.head.z_loss = spec.train.z_loss
-        if self.computes_on.has_fp8_products:
-            stage.use_fp8()
-        if local.compile is True:
-            add_kernels(spec.taken_kernels)
-        if self._compiles_blocks:
-            stage.compile_blocks()
-        slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
-        self._shapes = {name: slice_.shape for name, slice_ in slices.items()}
-        self._shapes |= {name: layer.weight_slice.shape for name, layer in self.frozen_layers.items()}
-        self._parameters: dict[str, Any] = {
-            name: param for name, param in stage.named_parameters() if param.requires_grad
-        }
-        """The parameters that are trained. Frozen ones have no gradient, no optimizer state and no place in the
-        state."""
-        self._slices = {name: slices[name] for name in self._parameters}
-        self._trained_count = trained_parameters(spec.model, spec.stage)
-        self._trained_shapes = {name: slice_.shape for name, slice_ in self._slices.items()}
-        return stage
-
-    def _start_zero(self, stage: StageModule, optimizer: torch.optim.Optimizer, deepspeed: Any) -> Any:
-        """Give the parameters and the optimizer to DeepSpeed, and return the optimizer that partitions their state."""
-        config = deepspeed_config(self._local, self.computes_on.compute_type)
-        is_sliced = self._ranks.slices.size > 1
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            mpu = ModelParallelUnit(self._ranks) if is_sliced else None
-            if self._starts_on_host:
-                partition_on_host(deepspeed, stage, config, mpu, self.device)
-            # No pass calls DeepSpeed's engine, but it removes ZeRO's hooks when it is collected.
-            self._engine, zero_optimizer, _, _ = deepspeed.initialize(
-                model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
-            )
-        if self._local.zero_stage == 3:
-            gather_groups(deepspeed, stage)
-            drop_leaf_hooks(zero_optimizer)
-            if is_sliced and self.spec.model.generic:
-                allow_own_experts(deepspeed)
-        return zero_optimizer
-
-    def _set_up_updates(self, stage: StageModule, deepspeed: Any) -> None:
-        """Make the optimizer, and what updates and names its state."""
-        spec = self.spec
-        local = self._local
-        ranks = self._ranks
-        compute_type = self.computes_on.compute_type
-        optimizer = build_optimizer(self._parameters.items(), spec.optimizer, spec.model)
-        groups = groups_by_name(self._parameters, optimizer)
-        self._optimizer: Any
-        if deepspeed is None:
-            self._optimizer = MasterWeights(stage, optimizer, self.device, compute_type)
-        else:
-            self._optimizer = self._start_zero(stage, optimizer, deepspeed)
-        disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
-        free_spare_buffers(self._optimizer, ranks.copies.rank, offloads=local.offload != "none")
-        spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
-        threads = max(local.threads, spare_cores)
-        forget_casts = stage.fp8.forget_weights if stage.fp8 else lambda: None
-
-        def release() -> None:
-            forget_casts()
-            if disk:
-                disk.release()
-
-        self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
-        self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
-        shapes = self._trained_shapes
-        self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self._exact_device)
-        # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
-        if spec.averaging.has_local_steps and compute_type == "bf16" and self._exact_device != "cpu":
-            self._matrices.orthogonalized = orthogonalized_in_bf16
-        self._custom = inner_updates(spec, shapes, ranks, self.device)
-        self._named = NamedState(
-            self._parameters,
-            self._optimizer,
-            spec.optimizer,
-            self._slices,
-            local.world_size,
-            self._matrices,
-            is_dormant=self._is_dormant,
-            custom=self._custom,
-            has_ema=bool(spec.optimizer.ema) and not spec.averaging.has_local_steps,
-            on_write=forget_casts,
-        )
-
-    def _load_master_weights(self, initial_values: InitialValues) -> None:
-        """Replace master weights that were copied from a module of another type, and begin their average."""
-        spec = self.spec
-        if self.computes_on.compute_type != spec.model.dtype:
-            self._named.load_parameters(initial_values)
-            wait_for_ranks(stage_parameters(spec.model, spec.stage))
-        if self._named.has_ema:
-            self._named.move_ema(1.0)
-
-    def _set_up_gradient_sums(self, stage: StageModule) -> None:
+    def _set_up_gradients(self, placement: Placement, module: StageModule) -> None:
         """Set up the sums of the gradients, in the way that the remaining memory allows."""
-        spec = self.spec
-        local = self._local
-        ranks = self._ranks
-        compute_type = self.computes_on.compute_type
-        self.sums, self.slower_way = choose_and_explain_sums(
-            self._as_computed(), spec.stage, self.device, spec.in_flight, spec.needed_memory, spec.memory_share
-        )
-        if self.sums.keeps_weights:
-            keep_gathered(stage)
-        self._accumulator = Accumulator(self._slices | self._codecs.slices, ranks, self.device, self.sums)
-        self._divided: DividedUpdate | None = None
-        if ranks.world_size > 1:
-            parts = self._accumulator.parts
-            self._divided = DividedUpdate(
-                self._trained_shapes,
-                parts,
-                self._named,
-                self._updater,
-                self._matrices,
-                self._custom,
-                ranks,
-                self.device,
-                is_partitioned=local.zero_stage_with(compute_type) > 0,
-            )
-        adds_products = compute_type == "fp32" or accelerator(self.device).widens_products()
-        in_place = self._accumulator.add_product if adds_products and self.sums.is_whole else None
-        # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
-        at_once = local.recomputes or spec.train.schedule != ScheduleName.ZERO_BUBBLE
-        self._weights = WeightGradients(
-            stage,
-            self._accumulator.add,
-            at_once=at_once,
-            compiled=self._compiles_blocks,
-            add_product=in_place,
-            add_stacked=self._accumulator.add_stacked,
-        )
+        self.sums, self.slower_way = plan_gradient_sums(self.spec, placement, module)
+        self._accumulator = Accumulator(self._slices | self._codecs.slices, self._ranks, self.device, self.sums)
+        self._updates.expect_parts(self._accumulator.parts)
+        self._weights = build_weight_gradients(self.spec, placement, module, self._accumulator, self.sums)
         self._others = {name: param for name, param in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
 
-    def _set_up_passes(self, stage: StageModule) -> None:
+    def _set_up_passes(self, placement: Placement, module: StageModule, room: Callable[[], CardRoom]) -> None:
         """Set up the forward and backward passes, also those that calibrate a codec or score pairs."""
         spec = self.spec
-        local = self._local
-        ranks = self._ranks
         plan = PairPlan(spec.train, spec.codec_steps, spec.first_step, spec.first_sample)
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
-        rate = spec.model.lora_dropout
-        dropout = AdapterDropout(stage, rate, spec.seed, self.device) if rate else None
-        rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.row_ranks)[local.place_of(spec.rank).rows]
-        self._work = StepWork()
-        self._fp8_bytes = 0
-        """The room that the weights in FP8 take between two updates."""
-        if stage.fp8 is not None and self.device != "cpu" and local.zero_stage < 3:
-            self._fp8_bytes = stage.fp8.keep_weights_if_room(self._card_room().spare_bytes())
-        adapts_checkpointing = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
-        self._passes = StagePasses(
-            stage,
-            spec.stage,
+        self._passes = build_passes(
+            spec,
+            placement,
+            module,
             self._codecs,
             self._weights,
-            self.device,
-            self.stopwatch,
-            dropout,
-            preference,
-            rows.start,
-            local.world_size,
-            self._card_room() if adapts_checkpointing else None,
+            preference=preference,
+            room=room,
             new_sums=self._new_sums,
-            train=spec.train,
-            custom_loss=CustomLoss(spec.train) if spec.train.loss and spec.stage.head else None,
-            context_ranks=ranks.context,
         )
-        self._balance = stage.balance
-        self._finished_sums: PassSums | None = None
-        """Those of the microbatch whose backward pass has run last."""
+        self.stopwatch = self._passes.stopwatch
+        """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
-        tracer = NotFiniteTracer(stage, self._passes.first_row, has_custom_loss=bool(spec.train.loss))
-        self.guard.tracing = tracer.during_pass
-        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=self._compiles_blocks)
+        self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=placement.compiles_blocks)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
-        self.calibration: CalibrationStep = CalibrationStep(self._passes, ranks)
-        self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, ranks)
+        self.calibration: CalibrationStep = CalibrationStep(self._passes, self._ranks)
+        self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, self._ranks)
+        self._finished_sums: PassSums | None = None
+        """Those of the microbatch whose backward pass has run last."""
 
-    def _set_up_averages(self) -> None:
+    def _set_up_averages(self, placement: Placement, shapes: dict[str, tuple[int, ...]]) -> None:
         """Choose the device that prepares what replicas exchange, and make the common state of local steps."""
         spec = self.spec
         local_steps = spec.averaging.has_local_steps
         averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
         self._averages_on = averaging_device(self.device) if averages else "cpu"
         """The device that rounds, and on which the codecs learn."""
-        self._has_weights_on_card = self._averages_on != "cpu" and self._local.offload == "none"
+        self._has_weights_on_card = self._averages_on != "cpu" and placement.local.offload == "none"
         self._exported: ExportedPart | None = None
         self._common: CommonState | None = None
         if local_steps:
             self._common = CommonState(
                 self._named,
-                self._trained_shapes,
+                shapes,
                 self._accumulator.parts,
                 self.device,
                 shares=spec.shares_state,
-                custom=outer_updates(spec, self._trained_shapes, self._ranks, self.device),
+                custom=outer_updates(spec, shapes, self._ranks, self.device),
                 on_card=self._has_weights_on_card,
                 has_ema=bool(spec.optimizer.ema),
             )
@@ -499,75 +235,19 @@ class StageEngine(Engine):
         """The gradient that `keep_gradient` has left on the device for `apply`."""
 
     def _new_own_state(self) -> OwnState:
-        with_modes = self._custom if isinstance(self.evaluation, EvaluationWeights) else None
+        with_modes = self._updates.custom if isinstance(self.evaluation, EvaluationWeights) else None
         renamed = names_in_checkpoints(self._parameters) if self.spec.optimizer.ema else {}
         return OwnState(
             self._named,
             self._common,
             self._codecs,
             self.pairs,
-            self._updater,
+            self._updates.updater,
             with_modes,
             renamed,
             self._ranks,
             self.device,
         )
-
-    def _compile(self, stage: StageModule) -> Compilation | None:
-        spec = self.spec
-        if spec.local.compile == "auto" and self.device != "cuda":
-            return None
-        computed = replace(spec.model, dtype=self.computes_on.compute_type)
-        tokens = spec.local.rank_tokens(spec.train.microbatch_size, spec.train.seq_len)
-        shapes = KernelShapes.of(computed, spec.stage, self._ranks.tensor, tokens, spec.train.z_loss, self.device)
-        shapes = replace(shapes, has_fp8_products=self.computes_on.has_fp8_products)
-        fuse_update = self._updater.fuse if self.device == "cuda" else None
-        compilation = Compilation(shapes, stage.use_kernels, fuse_update, spec.taken_kernels)
-        if spec.local.compile == "auto":
-            room = self._card_room()
-            ranks = spec.local.world_size  # each has a compiler of its own
-            compilation.compile_beside(ranks * room.host_bytes, room.spare_bytes(), ranks)
-        else:
-            compilation.compile_now()
-        return compilation
-
-    def _new_sums(self, step: int, labels_BT: Array | None, rows: int, tokens: TokenShare | None) -> PassSums:
-        train = self.steering.at(step).train
-        if self._ranks.tokens.size == 1:
-            return PassSums(labels_BT, train.num_microbatches)
-        sum_over_ranks = partial(dist.all_reduce, group=self._ranks.tokens.processes)
-        share = rows / train.microbatch_size
-        if tokens is None:
-            return PassSums(labels_BT, train.num_microbatches, share, sum_over_ranks)
-        own = slice(tokens.own.start, tokens.own.stop)
-        return PassSums(labels_BT, train.num_microbatches, share * tokens.fraction, sum_over_ranks, own)
-
-    def _between_passes(self) -> None:
-        if self.compilation is not None:
-            self.compilation.advance()
-
-    def _card_room(self) -> CardRoom:
-        spec = self.spec
-        work = self._work
-        run = self._as_computed()
-        reserved = self.sums.nbytes + spec.reserved_bytes + self._fp8_bytes
-        return CardRoom(run, spec.stage, self.device, lambda: work.room_taken, spec.in_flight, reserved)
-
-    def _as_computed(self) -> EngineSpec:
-        """Return the settings with the type and the tensor parallel shares that the devices have got."""
-        shares = list(self._ranks.tensor.weights)
-        local = replace(self.spec.local, dtype=self.computes_on.compute_type, tensor_shares=shares)
-        return replace(self.spec, local=local)
-
-    def _tensor_weights(self) -> tuple[float, ...]:
-        """Return the share of each tensor parallel rank: as configured, or by the measured speed of dissimilar GPUs."""
-        local = self.spec.local
-        if local.tensor_parallel == 1 or local.tensor_shares or self.device == "cpu":
-            return local.tensor_weights
-        speeds = torch.zeros(local.world_size, device=self.device)
-        speeds[self.spec.rank] = peak_flops(self.device, torch.bfloat16)
-        dist.all_reduce(speeds)
-        return shares_by_speed(speeds.tolist(), local.tensor_parallel)
 
     # One microbatch
 
@@ -651,6 +331,21 @@ class StageEngine(Engine):
     def sending_from_device(self) -> AbstractContextManager[None]:
         """Meanwhile, passes return the device's tensors in the place of arrays. They always take both."""
         return self._codecs.sending_from_device()
+
+    def _new_sums(self, step: int, labels_BT: Array | None, rows: int, tokens: TokenShare | None) -> PassSums:
+        train = self.steering.at(step).train
+        if self._ranks.tokens.size == 1:
+            return PassSums(labels_BT, train.num_microbatches)
+        sum_over_ranks = partial(dist.all_reduce, group=self._ranks.tokens.processes)
+        share = rows / train.microbatch_size
+        if tokens is None:
+            return PassSums(labels_BT, train.num_microbatches, share, sum_over_ranks)
+        own = slice(tokens.own.start, tokens.own.stop)
+        return PassSums(labels_BT, train.num_microbatches, share * tokens.fraction, sum_over_ranks, own)
+
+    def _between_passes(self) -> None:
+        if self.compilation is not None:
+            self.compilation.advance()
 
     def _probed(self, given: StageInput, key: Key) -> StageInput:
         """Return the input of a training pass, with the probe if a measurement is due."""
@@ -786,38 +481,10 @@ class StageEngine(Engine):
 
     def _update(self, gradient: Tensor | SlicedGradient, factor: float, step: int) -> None:
         """Let the optimizer take a step with `factor` times a gradient, given this rank's share of it."""
-        lr = self.steering.learning_rate(step)
-        set_learning_rate(self._optimizer, lr)
-        self._updater.begin()
-        if self._divided is not None:
-            self._divided.step(gradient, factor, lr)
-        elif (custom := self._custom) is None:
-            self._update_partitioned(flat_part(gradient), factor)
-        else:
-            parts = self._accumulator.parts
-            flat = flat_part(gradient)
-            custom.step(self._named.gathered, lambda name: parts.whole(flat, name, self.device) * factor, lr)
-            self._named.load_parameters(lambda name, _: custom.updated(name))
-        if self._named.has_ema:
-            self._named.move_ema(self._ema_share(step))
-        self._updater.end()
+        self._updates.step(gradient, factor, self.steering.learning_rate(step), self._ema_share(step))
 
     def _ema_share(self, step: int, length: int = 1) -> float:
         return share_of_new_weights(self.spec.optimizer.ema, self.spec.codec_steps.updates_before(step), length)
-
-    def _update_partitioned(self, flat: Tensor, factor: float) -> None:
-        """Update a single rank's master weights in place, one parameter after the other."""
-        for name in self._parameters:
-            whole = self._accumulator.parts.whole(flat, name, self.device)
-            if self._exact_device != self.device:
-                whole = moved(whole, self._exact_device)
-            if name in self._matrices:
-                self._matrices.take(name, moved(whole, self._exact_device) * factor)
-                for matrix, update in self._matrices.compute():
-                    self._updater.update(matrix, update)
-            else:
-                self._named.complete_moments(name, whole, factor)
-                self._updater.update(name, whole, factor)
 
     def _learn(self, average: Tensor) -> None:
         """Give the codecs their sums, which follow the parameters in the flat gradient."""
@@ -1006,9 +673,9 @@ class StageEngine(Engine):
         if self.spec.optimizer.ema:
             average = partial(self._named.full_tensor, kind=EMA) if self._common is None else self._common.ema
             return AveragedWeights(CheckpointState(self), self._parameters, average)
-        if self._custom is None or self._common is not None or not traits(self.spec.optimizer).has_modes:
+        if self._updates.custom is None or self._common is not None or not traits(self.spec.optimizer).has_modes:
             return None
-        return EvaluationWeights(CheckpointState(self), self._named, self._custom)
+        return EvaluationWeights(CheckpointState(self), self._named, self._updates.custom)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -1018,17 +685,12 @@ class StageEngine(Engine):
             with self.checks.using_weights(dict(self.evaluation.full_parameters())):
                 yield
             return
-        self._swap_with_ema()
+        self._updates.swap_with_ema()
         try:
             yield
         finally:
-            self._swap_with_ema()
+            self._updates.swap_with_ema()
             self._work.drop_graphs()
-
-    def _swap_with_ema(self) -> None:
-        self._updater.release_gathered()
-        self._named.swap_with_ema()
-        self._updater.use_master_weights()
 
     # Device
 

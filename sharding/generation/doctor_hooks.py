@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Array, Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.sampling.rule import SamplingRule

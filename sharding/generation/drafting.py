@@ -15,7 +15,7 @@ import numpy as np
 
 from sharding.config import ModelConfig
 from sharding.engine.device_choice import choose_device
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, Computed, NewSequence, can_roll_back, common_prefix
 from sharding.generation.decoder import CachedSequence, follow
 from sharding.generation.engine import ServingEngine

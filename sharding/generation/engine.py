@@ -14,13 +14,13 @@ from torch import Tensor
 from sharding.dtypes import DTYPES
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.device_choice import choose_device, prepare_device
-from sharding.engine.engine import EngineSpec
 from sharding.engine.host_copies import moved
 from sharding.engine.interface import Engine
 from sharding.engine.named_state import MODEL, SliceAddress, StateSlice, tensor_name
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import join_group
 from sharding.engine.rank_waits import wait_for_ranks
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.copies import LoadedCopy
 from sharding.generation.decoder import StageDecoder

@@ -15,8 +15,9 @@ import torch
 import tessera
 from sharding.config import OptimizerConfig
 from sharding.custom_block.measure import measured
-from sharding.engine import engine as engine_module
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine import construction
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model.row_keys import RowKeys
 from sharding.model.stage import build_stage
@@ -103,7 +104,7 @@ def compared(name: str, local: LocalConfig, rank: int, folder: str) -> dict[str,
     train = TrainConfig(num_microbatches=2, microbatch_size=2)
     engine = StageEngine(EngineSpec(model=model, stage=spec, train=train, **settings))
     gathered = []
-    for block in engine._engine.module.layers.values():
+    for block in engine._updates._deepspeed_engine.module.layers.values():
         block.register_forward_pre_hook(
             lambda block, inputs: gathered.extend(weakref.ref(one.untyped_storage()) for one in block.parameters())
         )
@@ -142,7 +143,7 @@ def compared(name: str, local: LocalConfig, rank: int, folder: str) -> dict[str,
 if __name__ == "__main__":
     rank = int(sys.argv[1])
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2")
-    engine_module.choose_and_explain_sums = lambda *_: (GradientSums(), "")  # as without room for whole weights
+    construction.choose_and_explain_sums = lambda *_: (GradientSums(), "")  # as without room for whole weights
     for number, (block, _) in enumerate(CASES.values()):
         tessera.register("block", str(number), block)
     with in_this_process():

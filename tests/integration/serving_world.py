@@ -5,7 +5,8 @@ from __future__ import annotations
 from actors.inference.generating_shard import GeneratingShard
 from actors.inference.serving.events import Requested
 from actors.inference.serving_setup import kept_channels
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.sections import Sections

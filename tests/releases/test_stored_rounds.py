@@ -25,7 +25,8 @@ from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.site_tickets import site_specs
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.sections import Sections
 from tests.releases.clubs import state_home
 from tests.releases.conftest import FOLDER

@@ -13,7 +13,8 @@ import pytest
 from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Shard
 from actors.steps.shared.effects import LoadSnapshot
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.sections import Sections
 from tests.releases.labs import STOPPED_AFTER, job_spec, log_in
 from tests.sharding.support.ranks import end_rank

@@ -92,9 +92,9 @@ def become(request: dict[str, Any]) -> None:
     if COMMANDS in os.environ:  # a machine needs no fork servers of its own
         sys.modules["orchestrator.run.local.local_cluster"].can_fork = lambda: False
     if no_cards := os.environ.get(NO_CARDS):
-        engine = sys.modules["sharding.engine.engine"]
-        choose = engine.choose_device
-        engine.choose_device = lambda kind: "cpu" if os.path.exists(no_cards) else choose(kind)
+        placement = sys.modules["sharding.engine.placement"]
+        choose = placement.choose_device
+        placement.choose_device = lambda kind: "cpu" if os.path.exists(no_cards) else choose(kind)
     first, *others = request["arguments"]
     os.environ.setdefault("TESSERA_HIDDEN_ARGUMENTS", "[]")  # a fork shows none of them, so it need not start anew
     sys.orig_argv = [sys.executable, first, *others]

@@ -137,7 +137,8 @@ def test_a_run_can_resume_with_another_layout(cluster: Cluster, tmp_path: Path) 
 def holders(store: Path, run: Path) -> list[set[str]]:
     """Return, for each of four stages, the data files of the newest checkpoint that hold its tensors."""
     from orchestrator.config.loading import load
-    from sharding.engine.engine import EngineSpec, StageEngine
+    from sharding.engine.engine import StageEngine
+    from sharding.engine.spec import EngineSpec
     from sharding.plan.partition import partition
 
     model = json.loads((run / "report.json").read_text())["config"]["model"]

@@ -36,7 +36,8 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.devices import UnusableGpuError
 from sharding.engine.device_choice import choose_device, is_out_of_memory
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.extensions import Hook
 from sharding.local_config import ComputeType, LocalConfig
 from sharding.model.stage import whole_model

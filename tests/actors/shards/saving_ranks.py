@@ -40,9 +40,9 @@ from checkpoint.states import joint_state_file
 from checkpoint.states.state_file import write_state
 from checkpoint.storage.store import Store
 from sharding.config import DENSE, AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.engine import engine as engines
-from sharding.engine import own_state
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine import own_state, stage_slice
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections
@@ -263,7 +263,7 @@ class Rank:
         deepspeed = sys.modules["deepspeed"]
         with (
             mock.patch.object(deepspeed, "initialize", noting("build", deepspeed.initialize)),
-            self.only_last(engines, "build_stage", stalling("build", engines.build_stage)),
+            self.only_last(stage_slice, "build_stage", stalling("build", stage_slice.build_stage)),
         ):
             engine = self.engine(spec)
         self.run(spec, engine, effects.SaveSnapshot(0, 0))

@@ -26,7 +26,8 @@ from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.gradient_layout import GradientLayout, gradient_layout
 from sharding.compression.prediction import Prediction
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.optimizers import outer
 from sharding.optimizers.host_kernels import host_kernels
 from sharding.sections import Sections
@@ -96,7 +97,7 @@ def test_a_holder_keeps_only_the_common_state_and_can_still_judge_and_stand_in(t
     results = [member.engine.checks.recompute(2, (IDS,), IDS, None)[0] for member in (home, holder)]
     np.testing.assert_equal(*results)
     assert all(engine.shared_state.offset_of(weights) is not None for weights in engine._parameters.values())
-    assert not engine._matrices._momenta and not any(engine._optimizer.optimizer.state.values())
+    assert not engine._updates.matrices._momenta and not any(engine._updates.optimizer.optimizer.state.values())
     home.engine.forget_moments()
     np.testing.assert_array_equal(home.part(2), holder.part(2))
     assert home.state() == holder.state()

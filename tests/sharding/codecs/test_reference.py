@@ -11,7 +11,8 @@ from actors.interface.token_source import Int32
 from orchestrator.run.reference.training import ReferenceStep, run_reference
 from sharding.codecs.base import Arrays
 from sharding.config import DENSE, CodecConfig, CodecOverride, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from sharding.config import CodecConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import partition
 from tests.sharding.codecs.test_reference import MODEL, SGD, TRANSFORM, RandomTokens
 

@@ -17,7 +17,8 @@ from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.compression.calibration import Calibration
 from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig
 from tests.sharding.pretrained.models import model_config, save_model

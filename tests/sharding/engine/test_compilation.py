@@ -17,7 +17,8 @@ import torch
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.engine import card_room, compilation
 from sharding.engine.compilation import Compilation
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model import fusions
 from sharding.model.interface import PassContext

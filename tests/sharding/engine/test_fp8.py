@@ -11,7 +11,8 @@ import torch
 
 from benchmarks.families.equality import LORA, STEPS, config_for
 from sharding.config import OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model import fusions
 from sharding.model.stage import whole_model

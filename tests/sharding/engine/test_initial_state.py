@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 from tests.sharding.support.engines import TINY, state_bytes

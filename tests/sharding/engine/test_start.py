@@ -10,7 +10,8 @@ import pytest
 BUILD = """
 import sys
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 model = ModelConfig(vocab_size=9, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=8)

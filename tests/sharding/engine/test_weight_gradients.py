@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model

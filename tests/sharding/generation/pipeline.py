@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from orchestrator.artifacts.export.generation import TextModel
-from sharding.engine.engine import EngineSpec
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import NO_TOKEN, Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig

@@ -12,7 +12,8 @@ import torch
 from benchmarks.families import plain
 from benchmarks.families.equality import STEPS, config_for
 from sharding.accelerators import CPU
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generic.experts import is_fused
 from sharding.model.stage import build_stage, whole_model
 from sharding.parallel import grouped_linear

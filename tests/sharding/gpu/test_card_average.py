@@ -20,8 +20,9 @@ from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.gradient_layout import GradientLayout, gradient_layout
 from sharding.engine import card_trial, engine, exported_part
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.exported_part import ExportedPart
+from sharding.engine.spec import EngineSpec
 from sharding.optimizers import reproducible
 from sharding.sections import Sections
 from tests.sharding.gpu.processes import on_gpus

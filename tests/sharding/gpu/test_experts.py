@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from benchmarks.families.equality import LORA, STEPS, config_for
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections

@@ -12,7 +12,8 @@ from benchmarks.devices.pretended_gpu import Card
 from sharding.config import OptimizerConfig
 from sharding.devices import UnusableGpuError, describe_devices
 from sharding.engine.device_choice import prepare_device
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generation.products import Product
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage

@@ -7,7 +7,8 @@ import pytest
 
 from benchmarks.serve.device_waits import waits_of_a_batch
 from sharding.config import ModelConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.copies import CommitCopies
 from sharding.local_config import LocalConfig

@@ -13,8 +13,8 @@ from benchmarks.devices.host_work import WIDE_EXPERTS, decoding_counts, expert_b
 from benchmarks.devices.pretended_gpu import Card
 from benchmarks.families.chain import Chain, answer
 from benchmarks.families.equality import LORA, STEPS, config_for
-from sharding.engine.engine import EngineSpec
 from sharding.engine.host_stash import HostStash
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.generation.pooled_cache import _PooledLayer

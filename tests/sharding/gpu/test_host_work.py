@@ -12,7 +12,8 @@ import pytest
 
 from sharding.config import AveragingConfig, CodecConfig
 from sharding.engine import host_copies, weight_update
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.optimizers import reproducible
 from sharding.plan.partition import partition

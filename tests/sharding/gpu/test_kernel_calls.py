@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from sharding.config import OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import whole_stage

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from sharding.config import CodecConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 from tests.sharding.gpu.processes import on_gpus

@@ -18,7 +18,8 @@ from actors.steps.shared.verdict import differs
 from benchmarks.cheating import checked_run
 from orchestrator.testing import shards as simulated_shards
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model import fusions
 from sharding.plan import keeping

@@ -10,7 +10,8 @@ import pytest
 
 from benchmarks.devices.collective_counts import CollectiveCounts
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.memory import Microbatches
 from sharding.plan.partition import partition, trained_parameters

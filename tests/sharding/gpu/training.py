@@ -10,7 +10,8 @@ import numpy as np
 
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine import host_stash
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 import torch
 
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.generation.copies import CommitCopies
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers

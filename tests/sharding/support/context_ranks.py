@@ -10,7 +10,8 @@ import torch.distributed as dist
 
 from sharding.columns import packed
 from sharding.config import DENSE, CodecConfig, ModelConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.engine.stage_codecs import UNNOTICED
 from sharding.local_config import LocalConfig
 from sharding.packed_rows import DISTILLED, ID_BITS, SYMMETRIC, TEXT_START

@@ -11,7 +11,8 @@ import pytest
 
 from sharding.codecs.base import Array
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec, whole_stage
 

@@ -20,8 +20,9 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.families.equality import config_for
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.process_group import import_deepspeed
+from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.copies import CommitCopies
 from sharding.local_config import LocalConfig

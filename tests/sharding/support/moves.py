@@ -13,8 +13,9 @@ import torch
 
 from checkpoint.states.state_file import open_state, write_state
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.named_state import StateSlice
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 

@@ -13,7 +13,8 @@ from actors.interface.counted_tokens import DISTILLED_WEIGHT, plain_ids
 from orchestrator.run.reference.training import run_reference
 from sharding.codecs.preparation import codec_steps
 from sharding.config import DENSE, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.packed_rows import DISTILLED
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import whole_stage

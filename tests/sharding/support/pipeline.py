@@ -11,7 +11,8 @@ import torch
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model

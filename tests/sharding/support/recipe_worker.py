@@ -19,8 +19,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
 from sharding.engine.process_group import import_deepspeed
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import partition
 from tests.sharding.support.tensor_parallel_worker import finish
 

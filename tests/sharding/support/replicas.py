@@ -11,7 +11,8 @@ from orchestrator.run.reference.local_steps import ReplicatedModel
 from orchestrator.run.reference.routes import RoundRoutes
 from orchestrator.run.reference.training import train_steps
 from sharding.config import DENSE, AveragingConfig, LayoutConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig

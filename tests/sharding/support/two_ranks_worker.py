@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 
 from sharding.config import CodecConfig, OptimizerConfig
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from tests.effort import by_effort

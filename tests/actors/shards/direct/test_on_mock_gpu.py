@@ -22,7 +22,8 @@ from actors.steps.shared.endpoints import Endpoint
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
-from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.engine.engine import StageEngine
+from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import trained_parameters
 from sharding.sections import Sections
 from tests.sharding.gpu.processes import on_gpus

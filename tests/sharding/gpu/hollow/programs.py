@@ -76,7 +76,8 @@ def train(*settings):
 
 
 def _train_rank(rank, config, memory_share):
-    from sharding.engine.engine import EngineSpec, StageEngine
+    from sharding.engine.engine import StageEngine
+    from sharding.engine.spec import EngineSpec
     from sharding.plan.partition import partition
     from sharding.sections import Sections
 
@@ -187,7 +188,7 @@ def answer_one_token():
     trust_the_card()
     from benchmarks.families.tiny_models import save_tiny_model
     from orchestrator.run.preparation.resolve import resolve_data
-    from sharding.engine.engine import EngineSpec
+    from sharding.engine.spec import EngineSpec
     from sharding.generation.batch import Batch, NewSequence
     from sharding.generation.engine import ServingEngine
     from sharding.plan.partition import partition

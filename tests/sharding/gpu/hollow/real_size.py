@@ -65,7 +65,8 @@ def host_bytes(field):
 class Rank:
     def __init__(self, rank, spec):
         from actors.shards.shard import Shard
-        from sharding.engine.engine import EngineSpec, StageEngine
+        from sharding.engine.engine import StageEngine
+        from sharding.engine.spec import EngineSpec
         from sharding.sections import Sections
 
         self.stub = ctypes.CDLL(os.environ["LD_PRELOAD"])
