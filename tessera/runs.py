@@ -12,11 +12,12 @@ from rich.file_proxy import FileProxy
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.run.cluster.address import host_and_port
-from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
-from orchestrator.run.ending.interrupts import sigterm_raises
+from orchestrator.run.ending.errors import EXIT_CODES, AlreadyFinishedError, TerminatedError
+from orchestrator.run.ending.interrupts import INTERRUPTED, sigterm_raises
 from orchestrator.run.features.extension import RUN_EXTENSIONS, check_extensions
+from orchestrator.run.local.batch_job import check_batch_job
 from orchestrator.run.local.orphans import orphaned_run
-from orchestrator.run.local.ray_job import job_exit_code
+from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.ray_privacy import use_token
 from orchestrator.run.local.sleep import kept_awake
 from orchestrator.run.preparation.unused_settings import unused_by_command
@@ -125,6 +126,7 @@ def check_command(command: str, config: RunConfig) -> None:
     """Raise ConfigError for a setting that a command does not take, and MissingExtensionError."""
     if command != "reference":  # it only trains
         check_extensions(config)
+        check_batch_job(config)
     for name in ("faults", "churn") if command not in ("simulate", "reference", "serve") else ():
         if getattr(config, name):
             raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
@@ -137,3 +139,14 @@ def check_address(config: RunConfig) -> None:
     address = config.ray.address or os.environ.get("RAY_ADDRESS", "")
     if address not in ("", "auto", SLURM):
         host_and_port(address, "ray.address" if config.ray.address else "RAY_ADDRESS")
+
+
+def job_exit_code(code: int, *, run_continues: bool = False) -> int:
+    """Return the exit code of a command whose run has ended with `code`.
+
+    A run that its owner has stopped is a successful Ray job, so that no alert fires and nothing submits it again.
+    A signal is no such stop: the machine may be shutting down, and the run should then be resumed elsewhere.
+    Nor is the end of a site whose participants have left, as when their nodes were drained, while the run continues.
+    """
+    is_clean_stop = code == EXIT_CODES["stopped"] and not INTERRUPTED.is_set() and not run_continues
+    return 0 if is_clean_stop and submission_id() else code

@@ -25,8 +25,9 @@ from actors.interface.errors import reason
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.environment.output.working_folder import restore_working_folder
-from orchestrator.run.local.local_cluster import is_local_cluster, leave_cluster, worker_python_path
+from orchestrator.run.local.local_cluster import leave_cluster, worker_python_path
 from orchestrator.run.local.ray_privacy import use_loopback
+from orchestrator.run.local.running_clusters import is_local_cluster
 from sharding.parts import PartError
 from tessera.sources import SourceWriter, written_source
 

@@ -18,7 +18,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.majorities.holdings import majority_of
 from orchestrator.planning.majority_cuts import MajorityCuts
 from orchestrator.planning.presences import HELD_S
-from orchestrator.run.slurm import common_start
+from orchestrator.slurm import common_start
 
 RESTART_S = 15.0
 """A lab's command is silent for this long when it starts, and again after each run."""

@@ -21,7 +21,7 @@ COMMAND_MODULES = (
     "orchestrator.audit.commands.records",
     "orchestrator.cli.commands.set",
     "orchestrator.cli.commands.setup",
-    "orchestrator.cli.commands.slurm",
+    "orchestrator.slurm.commands.slurm",
     "orchestrator.cli.commands.status",
     "orchestrator.cli.commands.stop",
     "orchestrator.cli.commands.ticket",

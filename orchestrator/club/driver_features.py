@@ -24,7 +24,7 @@ from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.features.extension import SiteKind
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import continues_report
-from orchestrator.run.slurm.job import SlurmError, is_running, requeue
+from orchestrator.slurm.job import SlurmError, is_running, requeue
 from orchestrator.telemetry.incidents.incident import all_names
 from orchestrator.telemetry.records.eras import first_era
 from orchestrator.telemetry.records.genesis import Genesis

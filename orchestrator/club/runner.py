@@ -44,8 +44,8 @@ from orchestrator.run.joining.runner import take_part
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat
-from orchestrator.run.slurm.job import node_count
-from orchestrator.run.slurm.retries import retry_alone
+from orchestrator.slurm.job import node_count
+from orchestrator.slurm.retries import retry_alone
 
 OF_A_MACHINE = (
     *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy", "mesh.contacts"),

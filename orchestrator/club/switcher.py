@@ -64,7 +64,7 @@ from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, Role, RunEnded, StartOverError
-from orchestrator.run.slurm.job import node_count
+from orchestrator.slurm.job import node_count
 from orchestrator.telemetry.incidents.incident import all_names, names
 from orchestrator.trustees.members import FURTHER_MACHINE
 

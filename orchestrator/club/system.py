@@ -32,8 +32,8 @@ from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
-from orchestrator.run.slurm.job import node_number
-from orchestrator.run.slurm.time_limit import TimeLimit
+from orchestrator.slurm.job import node_number
+from orchestrator.slurm.time_limit import TimeLimit
 from sharding.local_config import LocalConfig
 
 

@@ -30,7 +30,7 @@ from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.background import comes_back, start_other
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
-from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
+from orchestrator.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
 from tessera.errors import StartAgainError

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from actors.interface.config import MeshSettings
-from orchestrator.run.slurm.common_start import REMEMBERED_QUEUES, Hold, IdleRule, Requeue, Wait
+from orchestrator.slurm.common_start import REMEMBERED_QUEUES, Hold, IdleRule, Requeue, Wait
 
 JOB_HOURS = 12
 """The labs' jobs are assumed to last this long."""

@@ -5,7 +5,7 @@
     preparation/    fills in what the data and the pretrained model decide
     checkpoints/    chooses and claims the store, and the checkpoint to resume from
     features/       makes what lives beside the run, also that of the extensions
-    cluster/        connects to Ray; `local/` and `slurm/` start a cluster where there is none
+    cluster/        connects to Ray; `local/` starts a cluster where there is none
     participants/   creates the actors, and gives them their certificates and each other's addresses
     monitoring/     polls them until the end; `elastic/` replaces lost ones, and `mirror/` collects their checkpoints
     ending/         signals and the stop with a last checkpoint, which `site_ending.py` carries out

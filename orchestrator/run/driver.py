@@ -81,6 +81,7 @@ from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.extension import RUN_EXTENSIONS, kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.active_runs import ActiveRun
+from orchestrator.run.local.batch_job import BATCH_SETTING
 from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
@@ -119,16 +120,18 @@ from orchestrator.run.preparation.snapshot_room import tell_of_missing_copies
 from orchestrator.run.preparation.survey import survey
 from orchestrator.run.preparation.unset_choices import with_choices
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
-from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.history import carry_history
+from sharding.extensions import Hook
 
 MAX_LAUNCHES = 3
 """If a participant's process dies in so many launches, that is no accident, and the run fails."""
 EXPLAINED_ERRORS = (RunFailedError, ConfigError, CannotStartError)
 EXPECTED_ERRORS = (*EXPLAINED_ERRORS, ray.exceptions.RayError, OSError)
 """These fail the run, and are no bug of the driver."""
+
+_JOB_CLUSTER: Hook[Callable[..., LocalCluster]] = Hook("orchestrator", "job_cluster", "SlurmCluster")
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
@@ -672,7 +675,9 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
     is_job = config.ray.address == SLURM or bool(config.mesh.nodes)
-    kind = functools.partial(SlurmCluster, in_step=bool(config.mesh.nodes)) if is_job else LocalCluster
+    kind: Callable[..., LocalCluster] = LocalCluster
+    if is_job:
+        kind = functools.partial(_JOB_CLUSTER.require(BATCH_SETTING), in_step=bool(config.mesh.nodes))
     with contextlib.suppress(RuntimeError):
         return kind(config.ray.dashboard, config.ray.object_store_mb, terminal, config.site.trains)
     try:

@@ -22,6 +22,7 @@ EXTENSIONS = (
     "orchestrator.open_run",
     "orchestrator.planning",
     "orchestrator.readers",
+    "orchestrator.slurm",
     "orchestrator.trustees",
     "sharding.compression",
     "sharding.generation",

@@ -114,9 +114,9 @@ def _host_in_job(options: argparse.Namespace, arguments: Sequence[str], console:
     from orchestrator.club.folder.further_boxes import has_one_command
     from orchestrator.club.folder.host_record import Training
     from orchestrator.club.folder.lab_seats import declared_boxes
-    from orchestrator.run.joining.slurm_seats import take_seats
-    from orchestrator.run.slurm.job import correct_variables, job_id, node_count
-    from orchestrator.run.slurm.requeued_work import with_requeue
+    from orchestrator.slurm.job import correct_variables, job_id, node_count
+    from orchestrator.slurm.requeued_work import with_requeue
+    from orchestrator.slurm.slurm_seats import take_seats
 
     job_id()
     if options.service:

@@ -24,8 +24,8 @@ from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.local.join_lock import running_join, why_waiting
-from orchestrator.run.slurm.idle_watch import IdleState
-from orchestrator.run.slurm.job import node_count, node_number
+from orchestrator.slurm.idle_watch import IdleState
+from orchestrator.slurm.job import node_count, node_number
 from sharding.local_config import SPLITS, LocalConfig
 from sharding.plan.splits import DEGREES, MODEL_CHECKS, Degrees, allowed_ranks
 

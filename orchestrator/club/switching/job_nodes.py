@@ -21,7 +21,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.doctor.device_proof import TIMEOUT_S, DeviceError, check_own_devices
 from orchestrator.run.local.ray_privacy import use_network
-from orchestrator.run.slurm.job import node_count, on_each_node, without_options
+from orchestrator.slurm.job import node_count, on_each_node, without_options
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.local_config import LocalConfig
 from sharding.measurement.card_lists import complete_lists

@@ -30,9 +30,9 @@ from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.carried_over import saved_run
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
+from orchestrator.run.local.batch_job import is_requeued
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.participants.site_tickets import check_site_keeps_model
-from orchestrator.run.slurm.job import restart_count
 from orchestrator.telemetry.records.genesis import settings_hash
 from sharding.plan.steering import LAST_STEP, History
 
@@ -94,7 +94,7 @@ def _with_common_store(config: RunConfig, say: Callable[[str], None]) -> RunConf
     """Let one of several sites continue what an earlier start of its command has saved."""
     settings = config.checkpoint
     if not settings.resume:
-        return _with(config, resume=settings.url) if config.ray.address == SLURM and restart_count() > 0 else config
+        return _with(config, resume=settings.url) if is_requeued(config) else config
     # Whether it skips depends on the checkpoint: a site that rejoins the others starts as they have.
     return _with(config, resume_commit=None, resume_timeline=None) if _was_applied(config, say) else config
 
@@ -253,14 +253,14 @@ def _is_of_this_job(url: str, config: RunConfig) -> bool:
 
     A job that was requeued at its very end also finds the finished training, so that it does not begin again.
     """
-    is_requeued = restart_count() > 0
-    if config.ray.address != SLURM or (config.checkpoint.resume and not is_requeued):
+    is_later_attempt = is_requeued(config)
+    if config.ray.address != SLURM or (config.checkpoint.resume and not is_later_attempt):
         return False
     try:
         newest, _ = newest_good(Store.open(url))
         if newest.run != config.run_id or not saved_settings(newest) or not is_same_training(newest, config):
             return False
-        return is_requeued or not is_last_checkpoint(newest, config.train.steps)
+        return is_later_attempt or not is_last_checkpoint(newest, config.train.steps)
     except ValueError:
         return False
 

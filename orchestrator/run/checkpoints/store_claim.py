@@ -28,7 +28,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.held_out import save_held_out
-from orchestrator.run.local.orphans import may_live_elsewhere
+from orchestrator.run.local.active_runs import may_live_elsewhere
 from orchestrator.run.local.processes import is_running
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.telemetry.format.text import size

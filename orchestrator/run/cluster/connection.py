@@ -20,14 +20,9 @@ from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.working_folder import restore_working_folder, working_in
 from orchestrator.run.cluster.address import ClusterUnreachableError, host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept
-from orchestrator.run.local.local_cluster import (
-    LocalCluster,
-    has_this_project,
-    is_local_cluster,
-    parts_environment,
-    worker_environment,
-)
+from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, parts_environment, worker_environment
 from orchestrator.run.local.ray_privacy import use_loopback
+from orchestrator.run.local.running_clusters import is_local_cluster
 
 ANSWER_S = 10.0
 """Time that a cluster has to answer. Ray itself would try for minutes and log each attempt. With less time, a busy

@@ -13,6 +13,7 @@ from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.ray_privacy import use_loopback, use_token
+from orchestrator.run.local.running_clusters import is_local_cluster
 from orchestrator.run.local.shared_home import boot_id
 
 
@@ -108,7 +109,7 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
 
 def _started_elsewhere(run_id: str) -> str:
     """Return a sentence about the newest such run that only another machine with this home folder can reach."""
-    for path in sorted(runs_folder().glob("*.json"), key=_modified, reverse=True):
+    for path in note_files():
         run = ActiveRun.read(path)
         if run is not None and run_id in ("", run.run_id) and run.is_private_elsewhere:
             return f" Run {run.run_id} was started on {run.host}: give this command there."
@@ -122,7 +123,7 @@ def find_report(run_id: str) -> Path | None:
 
 def find_owner(run_id: str) -> Path:
     """Return the folder of this machine that has the owner's key of a run, or else the usual place for it."""
-    notes = (ActiveRun.read(path) for path in sorted(runs_folder().glob("*.json"), key=_modified, reverse=True))
+    notes = (ActiveRun.read(path) for path in note_files())
     places = [Path(str(note.owner)) for note in notes if note and note.run_id == run_id and note.owner]
     places += [folder / "owner" for folder in joined_folders(run_id)]
     return next((place for place in places if (place / "owner.key").exists()), owner_folder(run_id))
@@ -134,7 +135,7 @@ def _active_runs() -> list[ActiveRun]:
     Delete the notes of runs whose local cluster has ended. Any other one may be restarted under the run.
     """
     runs = []
-    for path in sorted(runs_folder().glob("*.json"), key=_modified, reverse=True):
+    for path in note_files():
         run = ActiveRun.read(path)
         if run is None:
             continue
@@ -151,6 +152,11 @@ def _active_runs() -> list[ActiveRun]:
     return runs
 
 
+def note_files() -> list[Path]:
+    """Return the files of all notes, newest first."""
+    return sorted(runs_folder().glob("*.json"), key=_modified, reverse=True)
+
+
 def _modified(path: Path) -> float:
     try:
         return path.stat().st_mtime
@@ -161,3 +167,15 @@ def _modified(path: Path) -> float:
 def runs_folder() -> Path:
     """Return the folder with the notes. Raises ValueError if this user has no home."""
     return state_folder() / "runs"
+
+
+def may_live_elsewhere(run_id: str) -> bool:
+    """Whether a driver of this machine has not ended its run, whose participants may be on a cluster's other nodes."""
+    note = ActiveRun.read(runs_folder() / f"{run_id}.json")
+    if note is None or is_local_cluster(note.address):
+        return False
+    try:
+        note.check_reachable()
+    except OSError, UnicodeError:
+        return False
+    return True

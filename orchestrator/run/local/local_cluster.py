@@ -40,6 +40,7 @@ from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
 from orchestrator.run.local.ray_privacy import private_api_server, use_loopback
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, driver_settings, only_what_actors_need
+from orchestrator.run.local.running_clusters import SOURCES, sources_at
 from sharding.devices import WITHOUT_C_COMPILER
 from sharding.limits import allowed_cores, available_memory
 from sharding.measurement.amd import amd_cards
@@ -49,7 +50,6 @@ from sharding.parts import REGISTERED
 from sharding.project_parts import ALLOWED
 
 LOOPBACK = "127.0.0.1"
-_SOURCES = "TESSERA_CLUSTER_SOURCES"
 START_TIMEOUT_S = 600.0
 """`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
@@ -173,12 +173,7 @@ def has_this_project(address: str) -> bool:
 
     Its workers need no runtime environment, with which each of them would start Python and import Ray twice.
     """
-    return _sources_at(address) == worker_python_path()
-
-
-def is_local_cluster(address: str) -> bool:
-    """Whether a `LocalCluster` that uses loopback is at an address."""
-    return address.startswith("127.0.0.1:") and _sources_at(address) is not None
+    return sources_at(address) == worker_python_path()
 
 
 def keep_local_cluster(address: str) -> None:
@@ -188,7 +183,7 @@ def keep_local_cluster(address: str) -> None:
     """
     from ray.util import placement_group
 
-    if _sources_at(address) is not None:
+    if sources_at(address) is not None:
         placement_group([{"CPU": 0.001}], name=f"{ATTACHED_DRIVER}-{os.getpid()}")  # Ray removes it with its creator
 
 
@@ -211,15 +206,6 @@ def _is_kept() -> bool:
     return any(group["name"].startswith(ATTACHED_DRIVER) and group["state"] != "REMOVED" for group in groups)
 
 
-def _sources_at(address: str) -> str | None:
-    """Return the PYTHONPATH of the `LocalCluster` at an address; None if there is none."""
-    for process in psutil.process_iter(["name"]):
-        with contextlib.suppress(psutil.Error):  # it has ended, or belongs to another user
-            if process.info["name"] == "raylet" and f"--gcs-address={address}" in process.cmdline():
-                return process.environ().get(_SOURCES)
-    return None
-
-
 def worker_environment() -> dict[str, str]:
     """Return the variables that Ray's workers need, in any cluster."""
     return {"PYTHONPATH": worker_python_path(), **NORMAL_PRIORITY, **parts_environment()}
@@ -240,7 +226,7 @@ def cluster_environment(inherited: Mapping[str, str]) -> dict[str, str]:
         **worker_environment(),
         **shard_environment(),
         **NO_AUTO_CONNECT,
-        _SOURCES: worker_python_path(),
+        SOURCES: worker_python_path(),
         "RAY_DEDUP_LOGS": "0",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
         "RAY_USAGE_STATS_ENABLED": "0",

@@ -5,13 +5,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from pathlib import Path
 
 from checkpoint.storage.file_lock import is_locked
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, RunConfig
-from orchestrator.run.local.active_runs import ActiveRun, runs_folder
-from orchestrator.run.local.local_cluster import is_local_cluster
+from orchestrator.run.local.active_runs import ActiveRun, note_files
 from orchestrator.run.local.run_claim import site_claim_name
 
 DRIVER_SECTIONS = ("public", "telemetry")
@@ -54,7 +52,7 @@ def orphaned_run(config: RunConfig) -> ActiveRun | None:
     if not command_settings(config):
         return None
     # The note of a run that was lost with its head stays, and a new head may answer at the same address.
-    for path in sorted(runs_folder().glob("*.json"), key=_written_at, reverse=True):
+    for path in note_files():
         note = ActiveRun.read(path)
         if note is None or not note.settings or path.stem != site_claim_name(note.run_id, config):
             continue
@@ -64,21 +62,3 @@ def orphaned_run(config: RunConfig) -> ActiveRun | None:
                 note.check_reachable()
                 return note
     return None
-
-
-def may_live_elsewhere(run_id: str) -> bool:
-    """Whether a driver of this machine has not ended its run, whose participants may be on a cluster's other nodes."""
-    note = ActiveRun.read(runs_folder() / f"{run_id}.json")
-    if note is None or is_local_cluster(note.address):
-        return False
-    try:
-        note.check_reachable()
-    except OSError, UnicodeError:
-        return False
-    return True
-
-
-def _written_at(path: Path) -> float:
-    with contextlib.suppress(OSError):  # its run may just have ended
-        return path.stat().st_mtime
-    return 0.0

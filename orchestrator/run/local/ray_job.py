@@ -7,14 +7,12 @@ import os
 import re
 
 from checkpoint.storage.user_folders import MAX_NAME
-from orchestrator.run.ending.interrupts import INTERRUPTED
 
 DESCRIPTION = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Variable in which Ray's job server describes the job to its driver."""
 GRACE = "RAY_JOB_STOP_WAIT_TIME_S"
 """Variable with the seconds between SIGTERM and SIGKILL of `ray job stop`."""
 DEFAULT_GRACE_S = 3.0
-STOPPED = 130
 
 
 def stop_grace_s() -> float:
@@ -31,17 +29,6 @@ def submission_id() -> str:
         return str(json.loads(os.environ[DESCRIPTION])["metadata"]["job_submission_id"])
     except KeyError, ValueError, TypeError:
         return ""
-
-
-def job_exit_code(code: int, *, run_continues: bool = False) -> int:
-    """Return the exit code of a command whose run has ended with `code`.
-
-    A run that its owner has stopped is a successful Ray job, so that no alert fires and nothing submits it again.
-    A signal is no such stop: the machine may be shutting down, and the run should then be resumed elsewhere.
-    Nor is the end of a site whose participants have left, as when their nodes were drained, while the run continues.
-    """
-    is_clean_stop = code == STOPPED and not INTERRUPTED.is_set() and not run_continues
-    return 0 if is_clean_stop and submission_id() else code
 
 
 def job_run_id() -> str:

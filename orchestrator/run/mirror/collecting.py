@@ -25,7 +25,7 @@ from orchestrator.run.checkpoints.store_claim import why_in_use
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.cluster.connection import connect_driver, disconnect
 from orchestrator.run.ending.interrupts import handlers_kept
-from orchestrator.run.local.local_cluster import is_local_cluster
+from orchestrator.run.local.running_clusters import is_local_cluster
 from orchestrator.run.mirror.control import CopyLines, end_mirror, mirrored_launches, wait_for_mirror
 from orchestrator.run.mirror.copying import LaunchCopies, Source, find_sources
 from orchestrator.run.mirror.disks import Disk, live_nodes, participant_actors

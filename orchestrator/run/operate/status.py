@@ -27,7 +27,6 @@ from orchestrator.run.local.active_runs import find_report, find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.run.local.orphans import command_settings
 from orchestrator.run.monitoring.standstills import as_of_now, combined
-from orchestrator.run.slurm.waiting_jobs import waiting_jobs
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 from sharding.extensions import Hook
@@ -48,6 +47,7 @@ _HIGHLIGHTS: Hook[Callable[[RunConnection, MeshStatus], str]] = Hook(
     "orchestrator", "operate.hooks", "status_highlight"
 )
 """Returns a sentence that stands below the tables, also while they are watched; empty for none."""
+_WAITING_JOBS: Hook[Callable[[str], list[str]]] = Hook("orchestrator", "waiting_jobs", "waiting_jobs")
 _CREDIT: Hook[Callable[[Path], str]] = Hook("orchestrator", "operate.hooks", "credit_line")
 """Returns a sentence about the credit of the participant with this folder; empty for none."""
 _FURTHER_LINES: Hook[Callable[[str, MeshStatus], Iterable[str]]] = Hook("orchestrator", "operate.hooks", "status_lines")
@@ -75,7 +75,7 @@ def show_status(
         console.print(join.sentence)
     for line in () if as_json else _credit_lines([join.folder for join in joins]):
         console.print(line)
-    jobs = [] if address or as_json else waiting_jobs(run_id)
+    jobs = [] if address or as_json else [line for waiting_jobs in _WAITING_JOBS.all() for line in waiting_jobs(run_id)]
     for line in jobs:
         console.print(line)
     asked = run_id

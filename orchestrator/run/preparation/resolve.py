@@ -42,6 +42,7 @@ from orchestrator.run.checkpoints.resumed_data import (
     with_earlier_tokenizer,
 )
 from orchestrator.run.live.settings import live_fingerprint
+from orchestrator.run.local.batch_job import batch_run_id
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.migrations.begun_trainings import earlier_ids_fingerprint, with_former_data
 from orchestrator.run.participants.names import participant_names, run_name
@@ -72,7 +73,6 @@ from orchestrator.run.preparation.start_notes import (
     settings_that_methods_ignore,
 )
 from orchestrator.run.preparation.unused_settings import is_of_run, replaced_settings, unused_settings, unused_with_data
-from orchestrator.run.slurm.job import slurm_run_id
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from orchestrator.telemetry.tracker_checks import check_trackers
@@ -113,7 +113,7 @@ def resolve_config(
 
 def with_run_id(config: RunConfig) -> RunConfig:
     """Return the config with its own run id, with that of its job, or else with a new one."""
-    run_id = config.run_id or slurm_run_id(config.ray.address) or job_run_id()
+    run_id = config.run_id or batch_run_id(config) or job_run_id()
     return dataclasses.replace(config, run_id=run_id or run_name())
 
 

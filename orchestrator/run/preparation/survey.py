@@ -18,7 +18,8 @@ from orchestrator.run.cluster.machines import Machine, machines, spread
 from orchestrator.run.cluster.memory_check import recomputing
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.ending.interrupts import handlers_kept
-from orchestrator.run.local.local_cluster import gpu_count, is_local_cluster
+from orchestrator.run.local.local_cluster import gpu_count
+from orchestrator.run.local.running_clusters import is_local_cluster
 from orchestrator.run.mirror.disks import NodeDisk, results
 from orchestrator.run.participants.specs import participant_spec
 from sharding.limits import allowed_cores

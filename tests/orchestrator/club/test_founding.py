@@ -21,8 +21,8 @@ from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket
 from orchestrator.run.doctor.device_proof import DeviceError
-from orchestrator.run.joining import slurm_seats
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.slurm import slurm_seats
 from sharding.plan.splits import Degrees
 from tests.orchestrator.club.labs import CARDS, CPU, FOUNDING, TWO_RANKS, Labs, code_in, is_ready, write_plans
 

@@ -19,7 +19,7 @@ from orchestrator.club.switching.job_nodes import Node, checked_nodes, placement
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.device_proof import DeviceError
-from orchestrator.run.slurm import retries
+from orchestrator.slurm import retries
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.local_config import LocalConfig
 from sharding.plan.splits import Degrees

@@ -17,9 +17,10 @@ from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
-from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
+from orchestrator.run.local.ray_job import DESCRIPTION
 from orchestrator.run.local.run_claim import claimed_run
 from orchestrator.run.operate.status import missing_without_driver
+from tessera.runs import job_exit_code
 from tests.orchestrator.open_run.public_page.open_run import SETTINGS, OpenRun
 from tests.orchestrator.run.test_driver import Participant, Scene, raises
 

@@ -22,8 +22,8 @@ from orchestrator.config.tickets import Ticket
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
-from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
-from orchestrator.run.slurm.idle_watch import IdleState
+from orchestrator.slurm.common_start import Hold, IdleRule, Requeue, Wait
+from orchestrator.slurm.idle_watch import IdleState
 from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.incidents.waiting import awaited_members
 from orchestrator.testing.home import Condition

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from orchestrator.run.ending.errors import EXIT_CODES
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.slurm.attempts import count_failure
-from orchestrator.run.slurm.job import SlurmError, is_running, job_fields, job_name, requeue
+from orchestrator.slurm.attempts import count_failure
+from orchestrator.slurm.job import SlurmError, is_running, job_fields, job_name, requeue
 
 TRIES = 3
 """How often one attempt of a job starts its seats. A requeue costs far more: another wait in the queue."""

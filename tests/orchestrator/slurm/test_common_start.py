@@ -8,7 +8,7 @@ import random
 import pytest
 
 from actors.interface.config import MeshSettings
-from orchestrator.run.slurm.common_start import (
+from orchestrator.slurm.common_start import (
     BUSY_S,
     MAX_FRUITLESS_STARTS,
     MAX_STALLED_PERIODS,

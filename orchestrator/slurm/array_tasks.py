@@ -14,7 +14,7 @@ from actors.participant.storage.state_dir import state_folder
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.run_claim import claim_name
 from orchestrator.run.local.shared_home import in_turn
-from orchestrator.run.slurm.job import SlurmError, job_fields, job_id, job_name, node_count
+from orchestrator.slurm.job import SlurmError, job_fields, job_id, job_name, node_count
 
 IN_QUEUE = ("PENDING", "CONFIGURING", "RUNNING", "SUSPENDED", "COMPLETING", "REQUEUED", "REQUEUE_HOLD")
 

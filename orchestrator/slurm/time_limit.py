@@ -8,7 +8,7 @@ import os
 import threading
 from datetime import datetime
 
-from orchestrator.run.slurm.job import SlurmError, job_fields
+from orchestrator.slurm.job import SlurmError, job_fields
 
 REFRESH_S = 300.0
 """Centres ask their users not to call the controller more often than every few minutes."""

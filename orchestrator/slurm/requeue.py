@@ -9,7 +9,7 @@ from datetime import datetime
 from enum import Enum
 
 from orchestrator.run.ending.own_process import WARNED
-from orchestrator.run.slurm.job import ANSWER_S, SlurmError, job_fields, job_name, requeue, restart_count
+from orchestrator.slurm.job import ANSWER_S, SlurmError, job_fields, job_name, requeue, restart_count
 
 RETRY_PAUSES_S = (1.0, 2.0, 4.0, 8.0)
 """The pauses between attempts to reach Slurm. All fit into the 30 s that it usually leaves after SIGTERM."""

@@ -25,8 +25,8 @@ from orchestrator.run.local.local_cluster import (
     cluster_environment,
     kill_processes,
 )
-from orchestrator.run.slurm import node
-from orchestrator.run.slurm.job import (
+from orchestrator.slurm import node
+from orchestrator.slurm.job import (
     SlurmError,
     address_among_nodes,
     job_id,

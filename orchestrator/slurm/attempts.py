@@ -13,8 +13,8 @@ from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.run.slurm.common_start import REMEMBERED_QUEUES
-from orchestrator.run.slurm.job import job_id, restart_count
+from orchestrator.slurm.common_start import REMEMBERED_QUEUES
+from orchestrator.slurm.job import job_id, restart_count
 
 _BY_ATTEMPT = TypeAdapter(dict[int, float])
 

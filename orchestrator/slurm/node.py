@@ -25,7 +25,7 @@ from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
 from orchestrator.run.local.local_cluster import kill_processes, make_private_folder, node_resources, ray_processes
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, only_what_actors_need
-from orchestrator.run.slurm.job import address_towards, node_name
+from orchestrator.slurm.job import address_towards, node_name
 from sharding.measurement.card_lists import complete_lists
 
 READY = "ready"

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping
 
-from orchestrator.config.run_config import SLURM, ConfigError
+from orchestrator.config.run_config import ConfigError
 from orchestrator.run.ending.interrupts import children_shielded
 
 ANSWER_S = 120.0
@@ -74,9 +74,9 @@ def without_options(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if not _OPTIONS.fullmatch(name)}
 
 
-def slurm_run_id(ray_address: str) -> str:
-    """Return a run id that stays the same when the job is requeued; empty if the run has no cluster of Slurm."""
-    return f"slurm-{job_id()}" if ray_address == SLURM else ""
+def job_run_id() -> str:
+    """Return a run id that stays the same when the job is requeued. Raises ConfigError outside of a job."""
+    return f"slurm-{job_id()}"
 
 
 def restart_count() -> int:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.run.slurm.array_tasks import name_if_in_queue
-from orchestrator.run.slurm.job import job_id
+from orchestrator.slurm.array_tasks import name_if_in_queue
+from orchestrator.slurm.job import job_id
 
 
 def note_wait(run_id: str, sentence: str) -> None:

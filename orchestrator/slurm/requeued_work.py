@@ -6,11 +6,10 @@ import contextlib
 import signal
 from collections.abc import Callable
 
-from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.errors import EXIT_CODES, TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises, sigterm_watched
 from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS
-from orchestrator.run.local.ray_job import STOPPED
-from orchestrator.run.slurm.requeue import Requeuer
+from orchestrator.slurm.requeue import Requeuer
 
 
 def with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], notify: Callable[[str], None]) -> int:
@@ -26,10 +25,10 @@ def with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], no
             code = work()
         except TerminatedError:
             INTERRUPTED.set()
-            code = STOPPED
+            code = EXIT_CODES["stopped"]
         with ignored_interrupts():
             watching.close()
             if code and INTERRUPTED.is_set():
                 requeuer.decide()
                 return code
-    return 0 if code == STOPPED else code  # a run that its owner has stopped is no failed job
+    return 0 if code == EXIT_CODES["stopped"] else code  # a run that its owner has stopped is no failed job

@@ -24,13 +24,12 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignore_sigterm
 from orchestrator.run.ending.own_process import WARNED, terminate_self
-from orchestrator.run.joining import slurm_seats
-from orchestrator.run.slurm import cluster, idle_watch, job, requeue, retries, time_limit
-from orchestrator.run.slurm.array_tasks import claim_tickets
-from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS, MAX_STALLED_PERIODS
-from orchestrator.run.slurm.idle_watch import IdleState, IdleWatch
-from orchestrator.run.slurm.job import address_among_nodes
-from orchestrator.run.slurm.requeue import requeue_if_due
+from orchestrator.slurm import idle_watch, job, job_cluster, requeue, retries, slurm_seats, time_limit
+from orchestrator.slurm.array_tasks import claim_tickets
+from orchestrator.slurm.common_start import MAX_FRUITLESS_STARTS, MAX_STALLED_PERIODS
+from orchestrator.slurm.idle_watch import IdleState, IdleWatch
+from orchestrator.slurm.job import address_among_nodes
+from orchestrator.slurm.requeue import requeue_if_due
 from tessera import runs
 from tessera.callbacks import CallbackList
 from tessera.watcher import Watcher
@@ -575,11 +574,11 @@ def test_inside_a_step_srun_is_no_descendant_and_is_killed_if_a_dead_node_keeps_
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     for name, value in {"SLURM_JOB_ID": "7", "SLURMD_NODENAME": "node1", "SLURM_JOB_NUM_NODES": "1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(cluster.LocalCluster, "__init__", lambda self, *_: setattr(self, "address", "127.0.0.1:1"))
-    monkeypatch.setattr(cluster.LocalCluster, "close", lambda self: None)
-    monkeypatch.setattr(cluster, "EXIT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(job_cluster.LocalCluster, "__init__", lambda self, *_: setattr(self, "address", "127.0.0.1:1"))
+    monkeypatch.setattr(job_cluster.LocalCluster, "close", lambda self: None)
+    monkeypatch.setattr(job_cluster, "EXIT_TIMEOUT_S", 0.01)
     threads = set(threading.enumerate())
-    nodes = cluster.SlurmCluster(False, 100, in_step=True)
+    nodes = job_cluster.SlurmCluster(False, 100, in_step=True)
     try:
         assert nodes._orphan.is_running() and nodes._orphan.ppid() != os.getpid()
     finally:

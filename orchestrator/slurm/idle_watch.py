@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 from actors.interface.config import MeshConfig
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.ending.own_process import terminate_self
-from orchestrator.run.slurm import attempts
-from orchestrator.run.slurm.common_start import Effect, Hold, IdleRule, Requeue, Wait
-from orchestrator.run.slurm.job import SlurmError, begin_after, is_running, job_fields, job_id, job_name, requeue
-from orchestrator.run.slurm.waiting_jobs import note_wait
+from orchestrator.slurm import attempts
+from orchestrator.slurm.common_start import Effect, Hold, IdleRule, Requeue, Wait
+from orchestrator.slurm.job import SlurmError, begin_after, is_running, job_fields, job_id, job_name, requeue
+from orchestrator.slurm.waiting_jobs import note_wait
 
 POLL_S = 1.0
 

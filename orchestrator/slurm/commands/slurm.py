@@ -52,10 +52,10 @@ def declare(commands: Commands) -> None:
 def _train_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
     """Train on a Ray cluster of the job's nodes."""
     from actors.run_events.checkpoints import CheckpointCompleted
-    from orchestrator.run.slurm.array_tasks import claim_run
-    from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
-    from orchestrator.run.slurm.job import correct_variables, job_id
-    from orchestrator.run.slurm.requeued_work import with_requeue
+    from orchestrator.slurm.array_tasks import claim_run
+    from orchestrator.slurm.idle_watch import IdleState, idle_limited
+    from orchestrator.slurm.job import correct_variables, job_id
+    from orchestrator.slurm.requeued_work import with_requeue
     from tessera import runs
     from tessera.dry_run import check_run, print_settings
     from tessera.own_parts import prepared
@@ -99,11 +99,11 @@ def _with_job_cluster(config: RunConfig) -> RunConfig:
 def _join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
     """Take a seat on each of the job's nodes."""
     from orchestrator.config.tickets import is_ticket
-    from orchestrator.run.joining.slurm_seats import take_seats
     from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
-    from orchestrator.run.slurm.array_tasks import claim_tickets
-    from orchestrator.run.slurm.job import correct_variables, job_id
-    from orchestrator.run.slurm.requeued_work import with_requeue
+    from orchestrator.slurm.array_tasks import claim_tickets
+    from orchestrator.slurm.job import correct_variables, job_id
+    from orchestrator.slurm.requeued_work import with_requeue
+    from orchestrator.slurm.slurm_seats import take_seats
 
     job_id()
     if options.background or options.service:

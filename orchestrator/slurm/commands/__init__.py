@@ -1,0 +1,1 @@
+"""The command that a batch script runs. See `orchestrator/cli/__init__.py`."""
