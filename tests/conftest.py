@@ -16,9 +16,8 @@ from orchestrator.__main__ import skip_last_collection
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.ending.own_process import NO_AUTO_CONNECT, WARNED
 from orchestrator.run.local.ray_privacy import use_loopback, use_token
-from tests.budget.recorder import Recorder
-from tests.budget.selection import Selection
 from tests.effort import by_effort
+from tests.selection.plugins import Deadline, Slice
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
 TOOLS = re.compile(
@@ -42,23 +41,23 @@ for _name in (*proxy.VARIABLES, "NO_PROXY"):  # the addresses of tests must not 
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", help="run only first, rest, always, ci or the slice of this number; see scripts/test")
-    parser.addoption("--record", type=float, metavar="SPEED", help="store what the tests cost; see tests/README.md")
+    parser.addoption("--slice", metavar="N/COUNT", help="run only this part of the files")
+    parser.addoption("--until", type=float, metavar="UNIX_TIME", help="run touched tests first, and none after this")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("part") is not None:
-        config.pluginmanager.register(Selection(config.getoption("part"), config.rootpath))
-    if config.getoption("record"):
-        config.pluginmanager.register(Recorder(config.getoption("record")))
+    if config.getoption("slice") is not None:
+        config.pluginmanager.register(Slice(config.getoption("slice")))
+    if config.getoption("until") is not None:
+        config.pluginmanager.register(Deadline(config.rootpath, config.getoption("until")))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave further seeds and sizes to `--long`. The shared cluster starts last, so that it does not idle."""
+    """Leave further seeds and sizes to `--long`. A file's shared cluster starts last, so that it does not idle."""
     if by_effort(quick=True, usual=True, long=False):
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("large")])
         items[:] = [item for item in items if not item.get_closest_marker("large")]
-    items.sort(key=lambda item: bool(item.get_closest_marker("system")) and "cluster" in item.fixturenames)
+    items.sort(key=lambda item: (item.path, bool(item.get_closest_marker("system")) and "cluster" in item.fixturenames))
 
 
 @pytest.hookimpl(wrapper=True)

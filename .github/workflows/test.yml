@@ -16,15 +16,13 @@ jobs:
     outputs:
       all: ${{ steps.list.outputs.all }}
     steps:
-      - uses: actions/checkout@v6
       - id: list
         run: |
-          jq -r '["--first", "--always"] + ([.slices[]] | unique | map("--slice \(.)")) | "all=\(tojson)"' \
-            tests/budget/costs.json >> "$GITHUB_OUTPUT"
+          jq -nr '["--quick"] + [range(1; 25) | "--slice \(.)/24"] | "all=\(tojson)"' >> "$GITHUB_OUTPUT"
   test:
     needs: parts
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 60 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     strategy:
       fail-fast: false
       matrix:

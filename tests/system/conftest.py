@@ -1,4 +1,4 @@
-"""One Ray cluster for all system tests. Commands run as a user would run them."""
+"""One Ray cluster for the system tests of a file. Commands run as a user would run them."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster(forks: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     local = LocalCluster(dashboard=False, object_store_mb=128)
     running = Cluster(local.address, tmp_path_factory.mktemp("out"), os.getpid(), servers=ray_servers(local.pid))

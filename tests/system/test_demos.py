@@ -1,4 +1,4 @@
-"""`tessera quickstart` and `tessera open-demo` as users run them. `commands/` has the runs that CI always makes."""
+"""`tessera quickstart` and `tessera open-demo` as users run them. `commands/` has shorter runs of them."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ def test_the_quickstart_fails_if_the_peers_do_not_train_as_one_process_does(tmp_
     assert code == 1 and "✗ The loss" in output, output
 
 
+@pytest.mark.lengthy
 def test_strangers_earn_credit_and_nothing_is_left(tmp_path):
     code, output = tessera(tmp_path, "open-demo", "--minutes=25")
     assert code == 0, output

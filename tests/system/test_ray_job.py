@@ -193,6 +193,7 @@ def with_torch(head: Head) -> list[str]:
     return found
 
 
+@pytest.mark.always
 def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: Head) -> None:
     working_folder = head.folder / "sources"
     shutil.copytree(

@@ -84,6 +84,7 @@ def wait_for_removal(lab, removed):
     lab.wait(lambda: stored_head(folder).state.charter.has_removed("", removed.name), f"the removal of {removed.name}")
 
 
+@pytest.mark.lengthy
 def test_four_labs_become_three_and_then_five_with_one_loss_curve_and_one_ledger(world):
     relay, (north, east, south, west, hill, lake) = world
     key = found(north, [east, south, west], ONE_RANK)

@@ -170,6 +170,7 @@ def export(east, north, asked):
     return east.home / "my-model"
 
 
+@pytest.mark.lengthy
 def test_three_labs_found_by_mail_lose_no_step_to_preemptions_continue_and_two_of_them_export(world):
     relay, labs = world
     north, east, south = labs

@@ -160,6 +160,7 @@ def reference(lab, steps):
     return [one.loss for one in done if one.loss is not None], dict(whole.named_parameters())
 
 
+@pytest.mark.lengthy
 def test_any_three_of_four_labs_train_on_and_end_with_the_model_of_one_process(world):
     relay, labs = world
     north, east, south, west = labs

@@ -63,6 +63,7 @@ class Member(Recorder):
 
 @pytest.mark.slow
 @pytest.mark.connected
+@pytest.mark.lengthy
 def test_relays_keep_their_bound_and_the_living_stay_in_the_view(tmp_path, monkeypatch):
     monkeypatch.setattr(JumpingSelector, "_is_moving", lambda self: False)  # it would ask ten thousand sockets
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
