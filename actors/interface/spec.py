@@ -20,8 +20,7 @@ from actors.interface.shard_needs import ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
-from actors.steps.averaging.formats import EXACT_HOST_S, ROUNDED_HOST_S
-from actors.steps.averaging.formats import rounded_bytes
+from actors.steps.averaging.formats import EXACT_HOST_S, ROUNDED_HOST_S, rounded_bytes
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared.setup import StepSections, StepSetup
 from actors.transport.emulation.config import EmulateConfig

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from actors.steps.averaging.formats import rounding_to
 import math
 from collections.abc import Callable
 from typing import Protocol
@@ -10,12 +9,11 @@ from typing import Protocol
 from actors.interface.counted_tokens import TRIMMED_TO, columns_in, loss_terms, plain_ids, positions, split_labels
 from actors.interface.direct_links import has_direct_links
 from actors.interface.spec import ParticipantSpec
-from actors.rounding.rounded_format import largest_rounded_chunk
+from actors.steps.averaging.formats import rounding_to
 from actors.steps.averaging.messages import GradientSlice, RequestedChunk
-from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.schema import Message
 from actors.steps.consensus.timeline import follows, step_of
-from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.pipeline.messages import Backward, CopiedPass, Forward
 from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES, Chunking, state_chunk_size
 from actors.steps.recovery.transfer_messages import StateChunk, TransferKind, transfer_kind
 from actors.steps.shared.arrays import largest_chunk
@@ -137,15 +135,15 @@ class TensorAdmission:
         if not self._spec.trains and specs and not isinstance(message, StateChunk):
             return "this run does not train"
         own = self._spec.stage.index
-        if isinstance(message, Recorded):
-            if message.order.stage != own or message.boundary not in (own - 1, own):
+        if isinstance(message, CopiedPass):
+            if message.checked_stage != own or message.boundary not in (own - 1, own):
                 return f"a record of boundary {message.boundary}, and this is stage {own}"
             if (
                 not self._spec.consensus.check_share
                 or not message.is_gradient <= message.boundary + 1 < self._spec.layout.stages
             ):
                 return "no such record is checked"
-            return self._recorded(_original(message), specs, step_id)
+            return self._recorded(message.original(), specs, step_id)
         if isinstance(message, Forward | Backward | GradientSlice) and not self._is_near(message.step_id, step_id):
             return "it belongs to a step that is not under way"
         match message:
@@ -225,8 +223,8 @@ class TensorAdmission:
         """
         if (owner := self._owner(message)) is not None:
             return owner.wrong_values(tensors)
-        if isinstance(message, Recorded):
-            message = _original(message)
+        if isinstance(message, CopiedPass):
+            message = message.original()
         if not isinstance(message, Forward):
             return None
         vocab_size = self._spec.model.vocab_size
@@ -310,16 +308,6 @@ class TensorAdmission:
             Direction.FORWARD if isinstance(message, Forward) else Direction.BACKWARD,
         ).arrays((train.microbatch_size, length, spec.model.boundary_width))
         return tuple(TensorSpec(array.dtype, array.shape) for array in arrays)
-
-
-def _original(record: Recorded) -> Forward | Backward:
-    """Return the message whose tensors a twin gets."""
-    step_id = record.step_id
-    index = record.order.index
-    route = record.order.route
-    if record.is_gradient:
-        return Backward(step_id, index, record.boundary, 0.0, route)
-    return Forward(step_id, index, Purpose.TRAIN, record.boundary + 1, route)
 
 
 def _averaged_step(message: GradientSlice | StateChunk) -> int:

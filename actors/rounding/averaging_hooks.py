@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from actors.rounding.blocks import pays_to_compile, why_not_compiled
-from actors.steps.averaging.formats import Bytes
 from actors.rounding.on_card import round_on_card
 from actors.rounding.rounded_format import RoundedFormat, largest_rounded_chunk, vector_bytes
-from actors.steps.averaging.formats import AverageFormat, Rounding
+from actors.steps.averaging.formats import AverageFormat, Bytes, Rounding
 from actors.steps.shared.effects import PartRounding
 from sharding.codecs.gradient_layout import GradientLayout
 

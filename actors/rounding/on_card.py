@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from actors.rounding.blocks import GRID, grid_table, groups, write_scales, write_seed
-from actors.steps.averaging.formats import Bytes
 from actors.rounding.rounded_format import RoundedFormat
+from actors.steps.averaging.formats import Bytes
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 
 if TYPE_CHECKING:

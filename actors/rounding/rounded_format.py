@@ -158,8 +158,6 @@ class RoundedFormat(AverageFormat):
         return np.asarray(np.arange(BLOCK) < left[:, None], dtype=np.bool_)
 
 
-
-
 def vector_bytes(layout: GradientLayout, bits: int) -> int:
     """Return the bytes of one vector without the codecs' sums, but for 8 bytes a chunk."""
     return encoded_size(_all_blocks(layout), bits)
@@ -178,5 +176,3 @@ def _all_blocks(layout: GradientLayout) -> int:
 
 def _blocks(values: int) -> int:
     return -(-values // BLOCK)
-
-

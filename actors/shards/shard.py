@@ -5,7 +5,6 @@ Begin with `Shard`. The `Protocol` classes list what it needs of an engine, so t
 
 from __future__ import annotations
 
-from actors.steps.averaging.formats import rounding_to
 import dataclasses
 import math
 import threading
@@ -15,7 +14,6 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-import numpy as np
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import columns_in, loss_scale, split_labels
@@ -23,8 +21,6 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import upload_meter
-from actors.rounding.on_card import round_on_card
-from actors.rounding.rounded_format import RoundedFormat
 from actors.shards.cheats import Cheater, Glitch
 from actors.shards.extension import PARAMETER, ReadParameters
 from actors.shards.operations import UPDATES, Answer, Operation, SnapshotFailed
@@ -33,6 +29,7 @@ from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
+from actors.steps.averaging.formats import rounding_to
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import MAX_AVERAGES, Float32, KeptGradient, as_checksum
@@ -753,5 +750,3 @@ class Shard:
             )
         elif has_several_ranks:
             self._saver.contribute(part, parts, averages=averages, moments=operation.moments)
-
-

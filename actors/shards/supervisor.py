@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 import asyncio
 import contextlib
 import dataclasses
@@ -38,7 +37,7 @@ from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import StateWritten, snapshot_folder, store_round
 from actors.shards.token_reader import TokenReader
 from actors.shards.traced_samples import traced_event
-from actors.rounding.blocks import pays_to_compile, why_not_compiled
+from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 from actors.steps.shared import effects, events
 from actors.steps.shared.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.values import Array

@@ -61,6 +61,8 @@ class Extension:
 
 
 _EXTENDERS: Hook[Callable[[StepContext], Extension | None]] = Hook("actors.steps", "step_hooks", "extend")
+_CHECKS: Hook[Callable[[StepContext], Extension]] = Hook("actors.steps", "step_hooks", "check_work")
+"""A hook of its own, so that a run which relies on checks cannot begin without them."""
 
 
 def replacement[T](offers: Iterable[T | None]) -> T | None:
@@ -72,4 +74,7 @@ def replacement[T](offers: Iterable[T | None]) -> T | None:
 
 def extensions_of(context: StepContext) -> list[Extension]:
     """Build the extensions that a run uses. Call it once, before any part is built."""
-    return [extension for extend in _EXTENDERS.all() if (extension := extend(context)) is not None]
+    extenders = _EXTENDERS.all()
+    if context.setup.consensus.check_share:
+        extenders = [_CHECKS.require("consensus.check_share"), *extenders]
+    return [extension for extend in extenders if (extension := extend(context)) is not None]

@@ -26,10 +26,10 @@ from actors.interface.role import spares_disks
 from actors.interface.spec import ParticipantSpec
 from actors.open_run.home_fit import FEWEST_KEPT
 from actors.open_run.shard_hooks import is_holder
+from actors.rounding.blocks import kernels
+from actors.rounding.rounded_format import RoundedFormat
 from actors.shards.shard import Shard
 from actors.shards.storage.state_saver import snapshot_folder, store_round
-from actors.rounding.rounded_format import RoundedFormat
-from actors.rounding.blocks import kernels
 from actors.steps.shared import effects
 from benchmarks.devices.pretended_gpu import pretend
 from benchmarks.open.host_average import add_up

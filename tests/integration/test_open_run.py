@@ -10,9 +10,9 @@ import pytest
 from actors.steps.averaging.messages import PartSize
 from actors.steps.open_run.flowing import clipping
 from actors.steps.open_run.flowing.ledger import RoundLedger, trace_of
-from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
+from actors.steps.open_run.messages import PassLog
 from actors.steps.shared import effects, verdict
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.faults import WorldFault

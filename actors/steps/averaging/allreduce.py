@@ -31,8 +31,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from actors.steps.averaging.formats import AverageFormat, ExactFormat, squares_of
-from actors.rounding.rounded_format import RoundedFormat
+from actors.steps.averaging.formats import AverageFormat, ExactFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.evidence import SignedSum

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.consensus.schema import Channel, Message, StepMessage
+from actors.steps.pipeline.messages import Backward, CopiedPass, Forward
+from actors.steps.shared.shard_jobs import Purpose
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,7 @@ class RecordRequest(StepMessage):
 
 
 @dataclass(frozen=True)
-class Recorded(StepMessage):
+class Recorded(StepMessage, CopiedPass):
     """A neighbour gives the twin a message that has crossed a boundary of its stage. The tensors travel beside it."""
 
     channel = Channel.BOUNDARY
@@ -73,6 +75,16 @@ class Recorded(StepMessage):
     is_gradient: bool
     answer: SignedAnswer | None = None
     """If the member that is checked has sent it."""
+
+    @property
+    def checked_stage(self) -> int:
+        return self.order.stage
+
+    def original(self) -> Forward | Backward:
+        order = self.order
+        if self.is_gradient:
+            return Backward(self.step_id, order.index, self.boundary, 0.0, order.route)
+        return Forward(self.step_id, order.index, Purpose.TRAIN, self.boundary + 1, order.route)
 
 
 @dataclass(frozen=True)

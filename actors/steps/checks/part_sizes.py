@@ -6,6 +6,13 @@ out, and others compute its microbatches again. If they get as large a part, it 
 
 A lesson's parts are only held to what they declare. Its microbatches differ by orders of magnitude: a distilled one
 has no gradient at first, and learned rows have hardly any at the end.
+
+In a grid, a replica knows only the parts of its row and column, and refuses sums that exceed a whole stage of those.
+Flowing rounds clip parts instead of refusing them.
+
+With local steps, the limit grows with the number of steps in which a replica has worked. That number comes from the
+leader's order. In a large mesh the replica declares it, and it counts at most up to its microbatches and the round's
+length.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ keeps both for twins. So a check needs nothing from the member that is checked, 
 Hashes and copies of large tensors take time. So in a step that begins without any twin, nothing is signed or kept.
 
 Inside one cluster, the checks look for faulty hardware and not for lies. So the records are kept, mostly as handles,
-but a member hashes and signs a pass only when a twin asks for it.
+but a member hashes and signs a pass only when a twin asks for it. Once a guest joins, passes are signed as in other
+runs, and their tensors take the encrypted links.
 """
 
 from __future__ import annotations

@@ -1,54 +1,15 @@
-"""Attaches checks of work to the step protocol."""
+"""Attaches checks of work to the step protocol. Only a run that checks imports the parts."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 
-from actors.steps.checks.convictions import Convictions, PartAccusations
-from actors.steps.checks.disputes import Disputes
-from actors.steps.checks.part_sizes import CheckedPartRules
-from actors.steps.checks.records import Records
-from actors.steps.checks.twin import Twin
-from actors.steps.checks.witness import Witness
-from actors.steps.consensus.evidence import Evidence, Pardon
-from actors.steps.extension import CoreParts, Extension
-from actors.steps.shared.part import Part
-from actors.steps.shared.policies import CheckFindings
+from actors.steps.extension import Extension
 from actors.steps.shared.step_state import StepContext
 
 
-def extend(context: StepContext) -> Extension | None:
-    """A run that checks nothing has none of these parts."""
-    return Extension(partial(_parts, context)) if context.setup.consensus.check_share else None
+def check_work(context: StepContext) -> Extension:
+    """Return the parts of a run whose `consensus.check_share` is above 0."""
+    from actors.steps.checks.parts import checking_parts
 
-
-def _parts(context: StepContext, core: CoreParts) -> tuple[Part, ...]:
-    """Return the parts, and let them watch passes and averages."""
-    records = Records(context)
-    convictions = Convictions(context, core.leader, core.election)
-    disputes = Disputes(context)
-    accusations = PartAccusations(context, convictions, disputes)
-    witness = Witness(context, records, convictions, disputes, accusations, core.worker.kinds)
-    context.checks = _Findings(convictions, disputes)
-    core.worker.watch = witness
-    core.averaging.use_in_exact_rounds(CheckedPartRules(context, core.averaging, accusations.sizes))
-    return records, convictions, disputes, accusations, witness, Twin(context, lambda: core.worker.inner_steps)
-
-
-class _Findings(CheckFindings):
-    def __init__(self, convictions: Convictions, disputes: Disputes) -> None:
-        self._convictions = convictions
-        self._disputes = disputes
-
-    @property
-    def evidence(self) -> Mapping[str, Evidence]:
-        return self._convictions.evidence
-
-    @property
-    def disputes(self) -> Mapping[str, tuple[int, tuple[str, ...]]]:
-        return self._disputes.told
-
-    @property
-    def pardon(self) -> Pardon | None:
-        return self._convictions.pardon
+    return Extension(partial(checking_parts, context))

@@ -18,7 +18,8 @@ from actors.steps.consensus.schema import Channel, Message
 from actors.steps.large_mesh.envelopes import Envelopes, SignedItems, registry_of
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.large_mesh.paths import DIRECT, Paths
-from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, is_large, tag_of
+from actors.steps.large_mesh.size import is_large
+from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, tag_of
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.errors import WireError

@@ -20,11 +20,8 @@ from operator import mul
 
 from actors.steps.averaging.ownership import MAX_WEIGHT, WORTHWHILE, sent_vectors
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
-from actors.steps.large_mesh.tree import is_large
+from actors.steps.large_mesh.size import averaging_links
 from actors.steps.shared.step_state import StepContext
-
-LINK_SHARE = 3 / 8
-"""The fraction of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
 
 
 @dataclass(frozen=True)
@@ -85,8 +82,7 @@ class Grid:
 
 def grid_of(context: StepContext, replicas: int) -> Grid | None:
     """Return the grid for a round of this many replicas; None where a single level keeps within the bound on links."""
-    setup = context.setup
-    return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if is_large(context) else 0))
+    return grid_for(replicas, averaging_links(context))
 
 
 def flowing_grid_of(context: StepContext, parts: int) -> Grid | None:

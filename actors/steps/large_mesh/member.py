@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable
 
 from actors.steps.consensus.planned_route import Attempt
-from actors.steps.large_mesh.tree import is_large
+from actors.steps.large_mesh.size import is_large
 from actors.steps.member.leader import Leader
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport

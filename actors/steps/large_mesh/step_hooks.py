@@ -1,4 +1,7 @@
-"""Attaches large meshes to the step protocol. Any run can grow into one, so each watches the number of its members."""
+"""Attaches large meshes to the step protocol. Any run can grow into one, so each watches the number of its members.
+
+Every run imports this file. The forwarder, the lanes and the grid are imported once a run has grown to need them.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +11,18 @@ from typing import TYPE_CHECKING
 
 from actors.steps.consensus.proof import Signatures
 from actors.steps.extension import CoreParts, Extension
-from actors.steps.large_mesh import grid
-from actors.steps.large_mesh.lanes import LaneChoice
 from actors.steps.large_mesh.member import SparseReport, SparseStop
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
-from actors.steps.large_mesh.tree import is_large
+from actors.steps.large_mesh.size import averaging_links, is_large
 from actors.steps.recovery.chunk_fetch import MAX_PROVIDERS
 from actors.steps.sender_rules import all_rules
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.part import Part, on_message, on_timer
-from actors.steps.shared.policies import MeshPolicy, MeshRules
+from actors.steps.shared.policies import MeshPolicy, MeshRules, ReduceTree
 from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.step_state import StepContext
 
-if TYPE_CHECKING:  # every run imports this file, and only a large one the forwarder
+if TYPE_CHECKING:
     from actors.steps.large_mesh.forwarder import Forwarder
 
 LARGE_MESH = MeshRules(
@@ -133,15 +134,23 @@ class LargeMesh(MeshPolicy, Part):
     def route_choice(self) -> Callable[..., RouteChoice]:
         if not self.is_large:
             return RouteChoice
+        from actors.steps.large_mesh.lanes import LaneChoice
+
         return partial(LaneChoice, microbatches=self._context.setup.num_microbatches)
 
     def tree_weights(self, rates: Sequence[float]) -> tuple[int, ...] | None:
-        if grid.grid_of(self._context, len(rates)) is None:
-            return None
-        return grid.grid_weights(rates)
+        if not averaging_links(self._context):
+            return super().tree_weights(rates)
+        from actors.steps.large_mesh.grid import grid_of, grid_weights
 
-    def seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], grid.Grid | None]:
-        return grid.seated(self._context, group, weights)
+        return None if grid_of(self._context, len(rates)) is None else grid_weights(rates)
+
+    def seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], ReduceTree | None]:
+        if not averaging_links(self._context):
+            return super().seated(group, weights)
+        from actors.steps.large_mesh.grid import seated
+
+        return seated(self._context, group, weights)
 
     # Envelopes
 

@@ -15,7 +15,6 @@ from itertools import pairwise
 from operator import attrgetter
 
 from actors.steps.consensus.committed_view import CommittedView
-from actors.steps.shared.step_state import StepContext
 
 TAG = 16
 """Characters at the beginning of a peer id that stand for it in envelopes."""
@@ -126,8 +125,3 @@ class Tree:
                 del hops[hops.index(hop) :]
             hops.append(hop)
         return hops[1:]
-
-
-def is_large(context: StepContext) -> bool:
-    """Whether there are too many members for a link between each two. Only then is `EVERYONE` an address."""
-    return len(context.view.members) > context.setup.max_links

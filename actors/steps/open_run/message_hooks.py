@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.consensus.schema import Message
-from actors.steps.open_run.flowing import messages
-from actors.steps.open_run.trust.messages import LeftOut
+from actors.steps.open_run import messages
 from actors.steps.sender_rules import Rule, indices_error
 from actors.steps.shared.step_state import StepContext
 
@@ -18,7 +17,7 @@ def _pass_log(context: StepContext, sender: str, message: messages.PassLog) -> s
 
 
 RULES: dict[type[Message], Rule | None] = {
-    LeftOut: None,
+    messages.LeftOut: None,
     messages.PassLog: _pass_log,
     messages.SlicesLate: None,
     messages.TermsRequest: _from_founder,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from actors.steps.consensus.evidence import SignedAnswer
@@ -51,6 +52,22 @@ class Backward(StepMessage):
     def boundary(self) -> int:
         """The boundary it crosses; -1 from stage 0 to the origin."""
         return self.stage
+
+
+class CopiedPass(ABC):
+    """A base of extensions' messages that show a replica the tensors of another one's pass, so that it can check it."""
+
+    boundary: int
+    is_gradient: bool
+
+    @property
+    @abstractmethod
+    def checked_stage(self) -> int:
+        """The stage of both replicas."""
+
+    @abstractmethod
+    def original(self) -> Forward | Backward:
+        """Return the message with which the tensors have crossed the boundary."""
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,6 @@ import numpy as np
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkTask, SliceOut
 from actors.steps.averaging.formats import decoded, format_of_step, without_values
-from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging

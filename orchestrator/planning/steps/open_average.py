@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from actors.steps.averaging.ownership import sent_vectors, weights_for
-from actors.steps.large_mesh.grid import LINK_SHARE, grid_for, grid_weights
+from actors.steps.large_mesh.grid import grid_for, grid_weights
+from actors.steps.large_mesh.size import LINK_SHARE
 from actors.steps.open_run.flowing.link_shares import Party, StageShares, round_shares
 from actors.steps.shared.arrays import CHUNK
 from actors.steps.shared.setup import StepSetup

@@ -17,7 +17,8 @@ import numpy as np
 from actors.steps.averaging.ownership import sent_vectors, weights_for
 from actors.steps.consensus.committed_view import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
-from actors.steps.large_mesh.grid import LINK_SHARE, grid_weights
+from actors.steps.large_mesh.grid import grid_weights
+from actors.steps.large_mesh.size import LINK_SHARE
 from actors.steps.pipeline.schedules import PipelineSchedule
 from actors.steps.shared.setup import StepSetup
 from orchestrator.planning.steps.connections import HomeConnection

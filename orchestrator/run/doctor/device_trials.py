@@ -6,7 +6,6 @@ exchange their results as they go. Passes may differ by rounding. Weights must h
 
 from __future__ import annotations
 
-from actors.steps.averaging.formats import average_format
 import gc
 import json
 import math
@@ -23,8 +22,7 @@ import torch
 from safetensors.torch import save_file
 
 from actors.shards.memory_fit import stage_memory
-from actors.steps.averaging.formats import decoded
-from actors.rounding.rounded_format import RoundedFormat
+from actors.steps.averaging.formats import average_format, decoded
 from actors.steps.shared.verdict import TOLERANCE
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig

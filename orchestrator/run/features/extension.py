@@ -6,7 +6,6 @@ those import Ray, and they import a feature only once the config asks for it.
 
 from __future__ import annotations
 
-from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from operator import attrgetter
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 from orchestrator.artifacts.seals.sealed_run import played_trustees
 from orchestrator.config.run_config import RunConfig
 from sharding.extensions import Hook, MissingExtensionError

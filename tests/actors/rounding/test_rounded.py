@@ -7,14 +7,13 @@ from collections import Counter, deque
 import numpy as np
 import pytest
 
+from actors.rounding.blocks import BLOCK, GROUP, decode, encode, encoded_size
+from actors.rounding.rounded_format import RoundedFormat, largest_rounded_chunk
 from actors.steps.averaging.allreduce import AllReduce
-from actors.rounding.rounded_format import largest_rounded_chunk
 from actors.steps.averaging.formats import rounded_bytes
-from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.in_process import sum_of_replicas
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owned_shares, owner_of, sent_vectors, weights_for
-from actors.rounding.blocks import BLOCK, GROUP, decode, encode, encoded_size
 from actors.steps.shared.arrays import digest
 from sharding.codecs.gradient_layout import GradientLayout
 

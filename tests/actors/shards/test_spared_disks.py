@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from actors.interface.role import spares_disks
+from actors.rounding import blocks as rounding
+from actors.rounding.rounded_format import RoundedFormat
 from actors.shards.shard import Shard
 from actors.shards.storage import live_tensors
 from actors.shards.storage.part_saver import _with_empty_averages, saved_inventory
 from actors.shards.storage.state_saver import snapshot_folder, store_round
-from actors.rounding import blocks as rounding
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import decoded
-from actors.rounding.rounded_format import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.shared import effects, events
 from checkpoint.states import snapshot_folder as folders

@@ -12,7 +12,7 @@ import pytest
 
 from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
-from actors.steps.checks import step_hooks as checks
+from actors.steps.checks import parts as checks
 from actors.steps.club.absent_labs import AwaitedLabs
 from actors.steps.club.copied_vote import CopiedVote
 from actors.steps.club.departures import GoingAway, Handover

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 import torch
 
-from actors.shards.shard import Shard
-from actors.rounding.on_card import round_on_card
 from actors.rounding import blocks as rounding
+from actors.rounding.on_card import round_on_card
 from actors.rounding.rounded_format import RoundedFormat
+from actors.shards.shard import Shard
 from actors.steps.shared import effects
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec

@@ -16,7 +16,7 @@ import numpy as np
 
 from actors.steps.averaging.formats import format_of_step
 from actors.steps.consensus.planned_route import SumsSource
-from actors.steps.open_run.flowing.messages import CodecSums, CodecSumsRequest
+from actors.steps.open_run.messages import CodecSums, CodecSumsRequest
 from actors.steps.recovery.chunk_fetch import Chunking
 from actors.steps.rounds.part_rules import CompletedAverage, Replica
 from actors.steps.shared.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk

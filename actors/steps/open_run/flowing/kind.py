@@ -11,11 +11,11 @@ from actors.steps.member.leader import Leader
 from actors.steps.open_run.flowing.averages import FlowAverages
 from actors.steps.open_run.flowing.ledger import is_among
 from actors.steps.open_run.flowing.memory import FlowMemory
-from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowAveragePhase, FlowSlot, FlowWorkPhase
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.work import FlowWork
+from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver

@@ -14,12 +14,12 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.planned_route import Attempt, PlannedRoute, PlanNumber, SumsSource
 from actors.steps.open_run.flowing.ledger import RoundLedger
 from actors.steps.open_run.flowing.link_shares import SiteLoad, SiteRates
-from actors.steps.open_run.flowing.messages import PassLog, SumFault, SumsRefused
 from actors.steps.open_run.flowing.pace import Pace
 from actors.steps.open_run.flowing.route_losses import RouteLosses
 from actors.steps.open_run.flowing.standings import Standings
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.open_run.holders.site_links import Worker, crossings, link_of
+from actors.steps.open_run.messages import PassLog, SumFault, SumsRefused
 from actors.steps.open_run.trust.judge import enter_fault, tell
 from actors.steps.shared.faults import LONGEST_HOLD, REMEMBERED_ROUNDS, Fault
 from actors.steps.shared.hooks import DecisionChange

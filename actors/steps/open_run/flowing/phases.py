@@ -9,9 +9,9 @@ from actors.run_events.planning import RoundReopened
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.open_run.flowing.averages import FlowAverages
-from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.route_losses import RoutedLoss
+from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.open_run.trust.judge import enter_fault, is_heard
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver

@@ -3,6 +3,9 @@
 Twins can prove only passes with the common weights wrong. What a client invents after a round's first step shows in the
 losses that the founders compute. That is statistics, so it costs work and credit, and convicts nobody.
 
+This does not find a member that sends true activations and wrong gradients. Those harm the replicas before it, which
+may be suspended in its place.
+
 Legend: N microbatches, S steps.
 """
 

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from actors.steps.checks.witness import Losses, Repeats, Sizes, Turns
+from actors.steps.checks.usual_values import Losses, Repeats, Sizes, Turns
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.commit_record import Timing
-from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
+from actors.steps.open_run.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
 from actors.steps.shared import effects, events
 from actors.steps.shared.setup import ConsensusConfig

@@ -7,8 +7,8 @@ from collections import deque
 import numpy as np
 import pytest
 
-from actors.steps.averaging import allreduce
 from actors.rounding.rounded_format import RoundedFormat
+from actors.steps.averaging import allreduce
 from actors.steps.large_mesh.grid import Grid
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, clipped_sum
 from actors.steps.open_run.flowing.codec_sums import boundaries_agree, sketches_of

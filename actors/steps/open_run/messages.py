@@ -1,4 +1,7 @@
-"""The messages of flowing rounds: logs of work, complaints about slices, and what checks the sums of an average."""
+"""The messages of an open run. Every participant imports them, so that all can decode the same ones.
+
+Most belong to flowing rounds: logs of work, complaints about slices, and what checks the sums of an average.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from enum import StrEnum
 
 from actors.steps.averaging.messages import RequestedChunk
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.consensus.schema import Channel, StepMessage
+from actors.steps.consensus.schema import Channel, Message, StepMessage
 from sharding.config import AveragingConfig
 
 
@@ -127,3 +130,11 @@ class CodecSums(StepMessage, _FlowChunk):
     step_id: int
     average_hash: str
     piece: int
+
+
+@dataclass(frozen=True)
+class LeftOut(Message):
+    """From the leader to a member: why its work does not count, and what it has to expect."""
+
+    step: int
+    reason: str
