@@ -4,10 +4,12 @@ import asyncio
 import io
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from actors.transport.relays import Relays
+from actors.transport.security.identity import Owner
 from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
@@ -16,6 +18,9 @@ from orchestrator.artifacts.seals.sealed_run import with_trustees
 from orchestrator.config.loading import load
 from orchestrator.data.formats.formats import read_file
 from orchestrator.run.features.extension import check_extensions
+from orchestrator.run.participants.founding import genesis_of
+from orchestrator.run.participants.report import ReportOpener
+from orchestrator.telemetry.records.run_records import LEDGER, records_class
 from sharding.extensions import MissingExtensionError
 from tests.actors.transport.helpers import chat, close, pair
 from tests.checkpoint.support.small_checkpoint import assert_restores, save
@@ -26,11 +31,6 @@ PLAIN_TRAINING = f"""
 import pathlib, sys
 sys.path.insert(0, {str(ROOT)!r})
 import tessera
-from dataclasses import replace
-from actors.transport.security.identity import Owner
-from orchestrator.run.participants.founding import genesis_of
-from orchestrator.run.participants.report import ReportOpener
-from orchestrator.telemetry.records.run_records import LEDGER, records_class
 pathlib.Path("text.txt").write_text("".join(f"{{number}} is a number.\\n" for number in range(900)))
 tessera.testing.simulate({{
     "model": {{"hidden_size": 16, "num_layers": 2, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 16}},
