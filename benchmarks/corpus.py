@@ -75,9 +75,9 @@ def run(options: argparse.Namespace) -> dict[str, float]:
 
 def turns_figures(tokenizer: str, turns: int = TURNS) -> dict[str, float]:
     """Return the processor time of reading and encoding one conversation, and its growth with ten times the turns."""
-    from orchestrator.data.rows.conversations import Conversation
+    from orchestrator.conversations.answers import ConversationEncoder
+    from orchestrator.data.rows.documents import Conversation
     from orchestrator.data.rows.rows import document_in
-    from orchestrator.data.tokens.answers import ConversationEncoder
     from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
     from orchestrator.data.tokens.model_tokenizer import read_tokenizer
     from orchestrator.data.tokens.tokenizer import ByteTokenizer

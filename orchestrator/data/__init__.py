@@ -2,7 +2,7 @@
 
     corpus/     finds and selects the files of a source
     formats/    reads one file; `chats/` recognises the exports of chat programs
-    rows/       finds the text or the conversation in a row
+    rows/       finds the text or the token ids in a row, and recognises conversations
     tokens/     encodes documents, once on each machine
     stored/     shards, and other trainers' token ids
     samples/    makes microbatches; `lessons/` has those of `train.objective=teach`

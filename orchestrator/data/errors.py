@@ -25,6 +25,14 @@ class BadDocumentError(DataError):
     """A PDF or Word file is damaged, encrypted, a scan or above a limit. Among other files, it is left out."""
 
 
+class LeftOutError(DataError):
+    """A row is valid, but must not be learned. The message says which rows are like it."""
+
+
+class NullTextError(DataError):
+    """A text of a conversation is null. Such a row is left out."""
+
+
 class NoAnswersError(DataError):
     """The person that `data.field` names has written nothing in a chat. Among other files, it is left out."""
 

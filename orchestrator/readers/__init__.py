@@ -5,9 +5,9 @@ imported for the first file that needs it.
 """
 
 HOOK_MODULES = (
-    "orchestrator.readers.chats.chatgpt",
-    "orchestrator.readers.chats.claude",
+    "orchestrator.readers.chats.archives",
+    "orchestrator.readers.chats.exported_rows",
     "orchestrator.readers.chats.messenger_files",
-    "orchestrator.readers.chats.open_webui",
+    "orchestrator.readers.chats.rating_files",
     "orchestrator.readers.documents.document_files",
 )

@@ -33,7 +33,7 @@ LIMITS = {
     },
     "data": {
         "a row": "orchestrator/data/rows/limits.py:MAX_ROW_BYTES bytes",
-        "a conversation": "orchestrator/data/rows/conversations.py:MAX_CONVERSATION_BYTES bytes",
+        "a conversation": "orchestrator/data/rows/documents.py:MAX_CONVERSATION_BYTES bytes",
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
         "a PDF or Word file": "orchestrator/readers/documents/document_files.py:MAX_BYTES bytes",
         "pages of a PDF": "orchestrator/readers/documents/pdf.py:MAX_PAGES",

@@ -46,7 +46,9 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "actors.sealing",
     "checkpoint.sealing",
     "orchestrator.audit",
+    "orchestrator.conversations",
     "orchestrator.lessons",
+    "orchestrator.preference_pairs",
     "orchestrator.readers",
     "orchestrator.trustees",
     "sharding.compression",
@@ -76,6 +78,8 @@ def test_peers_that_can_dial_each_other_need_no_relays(tmp_path, no_extensions):
         ("book.pdf", b"%PDF-1.7\n"),
         ("_chat.txt", b"[01.02.26, 10:00:07] Mira: Hello\n"),
         ("chats.jsonl", b'{"chat_messages": [{"sender": "human", "text": "Hello"}]}\n'),
+        ("turns.jsonl", b'{"messages": [{"role": "user", "content": "Hello"}]}\n'),
+        ("answers.csv", b"prompt,completion\nHello,Hi\n"),
     ],
 )
 def test_a_file_whose_reader_is_absent_is_not_learned_as_text(name, content, no_extensions):

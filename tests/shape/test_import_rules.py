@@ -22,7 +22,9 @@ FORBIDDEN = {
     "actors.rounding": {"torch", "time", "random", *NETWORK},
     "actors.nat": {"ray", "torch"},
     "actors.transport": {"ray", "torch"},
+    "orchestrator.conversations": {"ray", "torch"},
     "orchestrator.data": {"ray", "torch"},
+    "orchestrator.preference_pairs": {"ray", "torch"},
     "orchestrator.readers": {"ray", "torch"},
 }
 WITHOUT_TORCH = (

@@ -16,7 +16,15 @@ from tests.shape.modules import ROOT, load
 CALLS = "dot|vdot|inner|vecdot|matmul|matvec|vecmat|tensordot|linalg|cov|corrcoef|convolve|correlate|polyfit"
 SUSPECT = re.compile(rf"\S @=? \S|optimize=|scipy|(\.|import .*)({CALLS})\b")
 """Only files with a match are parsed."""
-IN_MESH_ACTORS = ("actors.", "checkpoint.", "orchestrator.data.", "orchestrator.telemetry.", "sharding.")
+IN_MESH_ACTORS = (
+    "actors.",
+    "checkpoint.",
+    "orchestrator.conversations.",
+    "orchestrator.data.",
+    "orchestrator.preference_pairs.",
+    "orchestrator.telemetry.",
+    "sharding.",
+)
 """A MeshActor also reads tokens and may write the report. It imports no module that imports torch."""
 ONLY_IN_SHARDS = {"actors.shards.recompute", "sharding.pretrained.new_tokens"}
 

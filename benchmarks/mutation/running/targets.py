@@ -36,7 +36,8 @@ AREAS = (
     Area("codecs", ("sharding/codecs/*.py", "sharding/compression/*.py")),
     Area("planning", ("orchestrator/planning/*.py",),
          _in("orchestrator/planning", "commands/*", "text/*", "machines/this_machine")),
-    Area("data", ("orchestrator/data/*.py", "orchestrator/lessons/*.py", "orchestrator/readers/*.py")),
+    Area("data", ("orchestrator/data/*.py", "orchestrator/conversations/*.py", "orchestrator/lessons/*.py",
+                  "orchestrator/preference_pairs/*.py", "orchestrator/readers/*.py")),
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""
 

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.data.rows.numbers import Values
+from orchestrator.data.rows.documents import Values
 from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.samples.microbatches import Microbatches
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer

@@ -24,7 +24,7 @@ from orchestrator.club.versions.learned_share import LearnedShares
 from orchestrator.club.versions.version_sources import CHOSEN
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
-from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustees.members import FURTHER_MACHINE
 

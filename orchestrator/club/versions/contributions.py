@@ -26,7 +26,7 @@ from orchestrator.club.log.changes import ClubFile, Intention, JudgeFile, OfferF
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.rules import MAX_FILE_BYTES, missing_approvals, with_file_change
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.rows.pairs import PAIR_FIELD
+from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 
 FOLDER = "contributed.files"
 """In a member's folder. It has a folder for each file that she has opened."""

@@ -25,8 +25,8 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.formats.formats import ARTICLES, MAILBOX, MESSENGER, PDF, POSTS, WHATSAPP, WORD
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import IS_PREFERENCE, Conversation, Document
-from orchestrator.data.rows.pairs import PAIR_FIELD
+from orchestrator.data.rows.conversation_shapes import IS_PREFERENCE, PAIR_FIELD
+from orchestrator.data.rows.documents import Conversation, Document
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.environment.output.console import PlainConsole

@@ -11,9 +11,9 @@ from typing import Any
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.remembered import RememberedHost
+from orchestrator.conversations.answers import ConversationEncoder
 from orchestrator.data.config import DataConfig
-from orchestrator.data.rows.conversations import Conversation
-from orchestrator.data.tokens.answers import ConversationEncoder
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenised import TokenizerChoice
 from orchestrator.inference.gateway.long_chats import newest_turns

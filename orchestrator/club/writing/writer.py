@@ -22,7 +22,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.data.tokens.id_writing import text_of
 from orchestrator.data.tokens.prompts import PromptEncoder
 from orchestrator.environment.output.files import write_atomic

@@ -1,5 +1,5 @@
-"""Recognises the exports of chat programs, their markup and their ratings. Nothing here opens a file.
+"""Recognises the exports of chat programs, so that nobody trains on their markup. An extension reads them.
 
 `assistants` recognises the rows of ChatGPT, Claude and Open WebUI, and `messenger_signs` the files of Telegram,
-Discord, Messenger and WhatsApp. An extension reads them.
+Discord, Messenger and WhatsApp. Nothing here opens a file.
 """

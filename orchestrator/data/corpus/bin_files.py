@@ -19,7 +19,7 @@ from orchestrator.data.corpus.splits import HELD_OUT, ROWS, TRAIN, is_named_held
 from orchestrator.data.errors import DataError, has_ids_already
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 
 NUMPY_MAGIC = b"\x93NUMPY"
 _ENDINGS = (".bin", ".npy", ".ds")

@@ -8,7 +8,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, lru_cache
 from itertools import accumulate
@@ -17,18 +17,20 @@ from typing import BinaryIO
 
 from checkpoint.storage.job_folders import upload_root
 from checkpoint.storage.urls import open_place
+from orchestrator.data.chats.assistants import RatedDown
 from orchestrator.data.corpus.file_search import FoundFile, Listing, find_files, list_files
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, VALIDATED, Selection
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import BadDocumentError, DataError, NoAnswersError, all_held_out
 from orchestrator.data.formats.encodings import check_encoding
-from orchestrator.data.formats.export_files import ratings_path, read_ratings
+from orchestrator.data.formats.export_files import ratings_path
 from orchestrator.data.formats.formats import TEXT, check_archive, check_name, is_its_document, read_file
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.streams import seekable
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.limits import MAX_ROW_BYTES
+from sharding.extensions import Hook, MissingExtensionError
 from sharding.pretrained.hub_client import client_fault
 from sharding.pretrained.wrong_files import WrongFileError, read_small
 
@@ -36,6 +38,7 @@ MAX_WHOLE = 128 << 20
 """The bytes of a tokenizer.json at most. Those of large vocabularies have about 30 MB."""
 _SMALL_FILE = 2**16
 """Bytes up to which a file is read at once, which is ten times faster than through a stream."""
+_READ_RATINGS: Hook[Callable[[bytes, str], RatedDown]] = Hook("orchestrator", "chats.rating_files", "read_ratings")
 
 
 class TextFiles:
@@ -137,6 +140,7 @@ class TextFiles:
     def _with_ratings(self, path: str) -> Reading:
         if not (ratings := self._ratings(path)):
             return self._reading
+        read_ratings = _READ_RATINGS.require(f"{path}, which has ratings beside it,")
         return dataclasses.replace(self._reading, rated_down=read_ratings(ratings, ratings_path(path)))
 
     def _each_name(self) -> Iterator[str]:
@@ -218,7 +222,7 @@ def readable(place: str) -> Iterator[None]:
     """Turn errors of file systems into a DataError that names the place."""
     try:
         yield
-    except DataError:
+    except DataError, MissingExtensionError:
         raise
     except MemoryError as error:
         raise DataError(f"{place} needs more memory than there is; divide its largest rows, or free memory.") from error

@@ -26,7 +26,7 @@ from orchestrator.data.formats.ranged_file import PROBE_BYTES, expect
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.streams import BLOCK_BYTES, stream_of
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 
 _FILE_COST = 2**12
 """What opening a file takes, in bytes of reading."""

@@ -17,7 +17,7 @@ from orchestrator.data.formats.arrow_rows import arrow_rows
 from orchestrator.data.formats.formats import check_pointer
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.rows import has_document, no_field, reads_ids, table_documents
 
 _STATE = "state.json"

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 import zipfile
 from collections.abc import Callable, Collection, Mapping
 
 from orchestrator.data.chats.messenger_signs import begins_with_stamp
-from orchestrator.data.chats.ratings import RatedDown, rated_down_in
-from orchestrator.data.errors import DataError
-from orchestrator.data.rows.limits import MAX_ROW_BYTES, MAX_VALUES
 
 BESIDE_CHATS = "beside the chats of an export"
 RATINGS = "message_feedback.json"
@@ -72,18 +68,3 @@ def ratings_path(path: str) -> str:
     """Return where the ratings of a file of chats would be; nothing if its name is not that of ChatGPT's."""
     is_named = path.endswith(".json") and _CONVERSATIONS.fullmatch(path)
     return path[: path.rfind("/") + 1] + RATINGS if is_named else ""
-
-
-def read_ratings(content: bytes, path: str) -> RatedDown:
-    """Return the answers that a file of ratings rates down. Raises DataError."""
-    if len(content) > MAX_ROW_BYTES or sum(map(content.count, (b",", b"[", b"{"))) > MAX_VALUES:
-        raise DataError(
-            f"{path} has more than {MAX_ROW_BYTES >> 20} MiB or {MAX_VALUES // 2:,} values, which is the limit of "
-            "ratings; export it again, or remove it."
-        )
-    try:
-        return rated_down_in(json.loads(content) if content.strip() else [])
-    except ValueError, TypeError, AttributeError, RecursionError:
-        raise DataError(
-            f"{path} does not have ratings as ChatGPT writes them; export it again, or remove it."
-        ) from None

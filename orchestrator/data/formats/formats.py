@@ -6,29 +6,25 @@ one. A new format is a function like `text.read_text` and a line in `FORMATS`.
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import lzma
 import pkgutil
 import re
 import zipfile
 from collections.abc import Callable, Iterator
-from compression import zstd
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Any, BinaryIO, cast
+from dataclasses import dataclass
+from typing import BinaryIO
 
 from orchestrator.data.chats.messenger_signs import names_person
 from orchestrator.data.errors import BadDocumentError, DataError, no_columns
 from orchestrator.data.formats import sniffing
+from orchestrator.data.formats.decompression import DECOMPRESSORS, decompressed
 from orchestrator.data.formats.encodings import as_utf8, is_binary, not_text
-from orchestrator.data.formats.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
+from orchestrator.data.formats.export_files import chats_in
 from orchestrator.data.formats.reading import Reading
-from orchestrator.data.formats.streams import blocks_of, seekable, split_beginning, stream_of
+from orchestrator.data.formats.streams import split_beginning
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.embedded_pictures import may_have_pictures
-from orchestrator.data.rows.limits import MAX_ROW_BYTES
 from sharding.extensions import Hook
 
 _BEGINNING_BYTES = 2**16
@@ -86,7 +82,7 @@ JSON = Format(
 )
 TABLE = Format("a table", (".csv", ".tsv"), reader="orchestrator.data.formats.tables:read_table")
 PARQUET = Format("Parquet", (".parquet",), _begins(rb"PAR1"), "orchestrator.data.formats.parquet:read_parquet")
-ARCHIVE = Format("a zip archive", (".zip",), _ZIP, "orchestrator.data.formats.formats:read_archive")
+ARCHIVE = Format("a zip archive", (".zip",), _ZIP, Hook("orchestrator", "chats.archives", "read_archive"))
 PDF = Format(
     "a PDF document", (".pdf",), _begins(rb"%PDF-"), Hook("orchestrator", "documents.document_files", "read_pdf")
 )
@@ -206,27 +202,6 @@ def _field_of(found: Format, field: str, path: str) -> str:
     return "text"  # files of conversations may lie beside the exports
 
 
-def read_archive(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
-    """Yield the chats in a zip archive, as which ChatGPT, Claude and WhatsApp hand out their exports."""
-    with seekable(stream) as file:
-        check_archive(file, path)
-        with zipfile.ZipFile(file) as archive:
-            sizes = {entry.filename: (entry.compress_size, entry.file_size) for entry in archive.infolist()}
-            chats = chats_in(archive)
-            for name in sorted(sizes.keys() - {*chats, *map(ratings_path, chats)}):
-                reading.notes.add(Topic.LEFT, BESIDE_CHATS, name, int(not name.endswith("/")))
-            for name in chats:
-                _check_growth(path, *sizes[name])
-                rated = reading
-                if (ratings := ratings_path(name)) in sizes:
-                    _check_growth(path, *sizes[ratings])
-                    with archive.open(ratings) as member:
-                        content = member.read(MAX_ROW_BYTES + 1)
-                    rated = replace(reading, rated_down=read_ratings(content, f"{path}/{ratings}"))
-                with archive.open(name) as member:
-                    yield from read_file(cast(BinaryIO, member), field, f"{path}/{name}", rated)
-
-
 def check_archive(file: BinaryIO, path: str) -> None:
     """Raise DataError unless a zip archive is the export of a chat program."""
     with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # the second: a password
@@ -344,97 +319,3 @@ def _unreadable(found: Format, path: str) -> DataError:
 
 def _error_kind(path: str) -> type[DataError]:
     return BadDocumentError if _DOCUMENT.fullmatch(path) else DataError
-
-
-# Decompresses a file as the ending of its name says, and refuses one that grows without bound.
-
-MAX_RATIO = 200
-"""Text shrinks 3 to 10 times and logs up to 100 times, but one repeated character 1,000 times and more."""
-FREE_BYTES = 128 * 2**20
-"""The bytes by which a file may exceed `MAX_RATIO`."""
-_COUNTED_BLOCK = 2**12
-
-
-def _open_zstandard(stream: BinaryIO) -> Any:
-    """Accept the windows of `zstd --long=31`, in which Reddit's dumps come. fsspec's reader stops at 128 MiB."""
-    window = zstd.DecompressionParameter.window_log_max
-    return zstd.ZstdFile(stream, options={window: window.bounds()[1]})
-
-
-DECOMPRESSORS: dict[str, Callable[[BinaryIO], Any]] = {
-    ".gz": gzip.open,
-    ".bz2": bz2.open,
-    ".xz": lzma.open,
-    ".zst": _open_zstandard,
-    ".zstd": _open_zstandard,
-}
-
-
-def decompressed(stream: BinaryIO, ending: str, path: str, kind: type[DataError] = DataError) -> BinaryIO:
-    """Return the content of a file with one of the endings of `DECOMPRESSORS`.
-
-    Reading raises `kind` if the file is damaged or above the limit. Errors of the disk or the network pass unchanged.
-    """
-    source = _Source(stream)
-    blocks = _checked(DECOMPRESSORS[ending](stream_of(source)), source, path, kind)
-    return stream_of(_bounded(blocks, source, path, kind))
-
-
-def _check_growth(path: str, packed: int, size: int) -> None:
-    """Raise DataError if a file of an archive, which states both sizes, is above the limit."""
-    if size > MAX_RATIO * packed + FREE_BYTES:
-        raise _grows_too_much(path)
-
-
-def _grows_too_much(path: str, kind: type[DataError] = DataError) -> DataError:
-    return kind(
-        f"{path} unpacks to more than {FREE_BYTES >> 20} MiB and {MAX_RATIO} times its size, which is the limit; if it "
-        "really is your corpus, decompress it first."
-    )
-
-
-class _Source:
-    """The blocks of the compressed file, and what has happened while they were read."""
-
-    def __init__(self, stream: BinaryIO) -> None:
-        self._stream = stream
-        self.bytes_read = 0
-        self.has_failed = False
-
-    def __iter__(self) -> Iterator[bytes]:
-        try:
-            while block := self._stream.read(_COUNTED_BLOCK):
-                self.bytes_read += len(block)
-                yield block
-        except Exception:
-            self.has_failed = True
-            raise
-
-
-def _checked(content: BinaryIO, source: _Source, path: str, kind: type[DataError]) -> Iterator[bytes]:
-    try:
-        yield from blocks_of(content)
-    except Exception as error:  # each decompressor has its own errors, and some use OSError
-        # A damaged document is left out of the corpus, which a broken connection must not cause.
-        if source.has_failed or isinstance(error, MemoryError):
-            raise
-        why = "it is cut short" if isinstance(error, EOFError) else f"{type(error).__name__}: {error}"
-        raise kind(f"{path} cannot be read ({why}); check its name, its download and the file itself.") from error
-
-
-def _bounded(blocks: Iterator[bytes], source: _Source, path: str, kind: type[DataError]) -> Iterator[bytes]:
-    """Hold blocks back while the ratio is too high, so that the refusal does not wait until they are parsed."""
-    held: list[bytes] = []
-    held_bytes = 0
-    total_bytes = 0
-    for block in blocks:
-        held.append(block)
-        held_bytes += len(block)
-        total_bytes += len(block)
-        if held_bytes > FREE_BYTES:
-            raise _grows_too_much(path, kind)
-        if total_bytes <= MAX_RATIO * source.bytes_read:
-            yield from held
-            held = []
-            held_bytes = 0
-    yield from held

@@ -20,7 +20,8 @@ from orchestrator.data.formats.reading import HELD_OUT_SPLITS, Reading
 from orchestrator.data.formats.sniffing import LONGEST_TOKEN, may_go_on
 from orchestrator.data.formats.streams import BLOCK_BYTES
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document, turns_in
+from orchestrator.data.rows.conversation_shapes import turns_in
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.field_paths import matching_names
 from orchestrator.data.rows.limits import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, row_too_large, too_deep
 from orchestrator.data.rows.rows import documents_in, exporter_of, has_document, no_field, reads_ids

@@ -12,7 +12,7 @@ from orchestrator.data.formats.arrow_rows import arrow_rows
 from orchestrator.data.formats.ranged_file import expect
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.streams import seekable
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.rows import has_document, no_field, reads_ids, table_documents
 
 _ROWS_AT_ONCE = 256

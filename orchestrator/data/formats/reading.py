@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from orchestrator.data.chats.ratings import RatedDown
+from orchestrator.data.chats.assistants import RatedDown
 from orchestrator.data.notes import Notes
 
 END_OF_TEXT = "<|endoftext|>"

@@ -17,7 +17,7 @@ from typing import Any
 
 from orchestrator.data.chats.messenger_signs import has_messages, is_whatsapp, messenger_of, names_person
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.conversations import parsed_list
+from orchestrator.data.rows.printed_values import parsed_list
 from orchestrator.data.rows.rows import USUAL_FIELDS, has_document
 
 LONGEST_TOKEN = 32

@@ -21,7 +21,8 @@ from orchestrator.data.formats.encodings import not_utf8
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.sniffing import HEADER_LINES, SEPARATORS
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document, has_conversation
+from orchestrator.data.rows.conversation_shapes import has_conversation
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.rows.field_paths import matching_names
 from orchestrator.data.rows.limits import MAX_ROW_BYTES, row_too_large
 from orchestrator.data.rows.numbers import ID_COLUMNS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from orchestrator.data.rows.tool_calls import parsed
+from orchestrator.data.rows.printed_values import parsed
 
 MISSING = object()
 _SEARCHED_LEVELS = 4

@@ -1,7 +1,4 @@
-"""The numbers in a row: `input_ids` with `labels` and `attention_mask`, and the columns that a loss asks for.
-
-Legend: L the tokens of a row, K the numbers that a column has for each token.
-"""
+"""The numbers in a row: `input_ids` with `labels` and `attention_mask`, and the columns that a loss asks for."""
 
 from __future__ import annotations
 
@@ -9,15 +6,14 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from orchestrator.data.errors import DataError
+from orchestrator.data.rows.documents import Numbers, TokenRow, Values
 from orchestrator.data.rows.field_paths import matching_names
 from orchestrator.data.rows.printed_values import printed_value
 from sharding.packed_rows import ID_BITS
@@ -36,43 +32,12 @@ WEIGHTS = frozenset(
 )
 """Columns with which other trainers weigh rows or tokens. A run that does not read one warns about it."""
 
-Numbers = npt.NDArray[Any]
-Values = Mapping[str, Numbers]
-"""A row's columns by name. Each has the shape [], [L] or [L, K]."""
 
 _FLOAT32_LIMIT = 2.0**128 - 2.0**103
 """The least number that is rounded to infinity."""
 _PLAIN = frozenset((list, int, float))
 _BETWEEN_PRINTED = re.compile(r"(?<=[\w.\]])\s+(?=[\w.+\[-])")
 """NumPy prints no commas, and that is how pandas and `datasets` write a list into a table."""
-
-
-@dataclass(frozen=True, eq=False)
-class TokenRow:
-    """A row that has token ids in place of a text."""
-
-    ids: Numbers
-    """Shape [L], as `<i4` and without padding. A token that does not count is `~id`."""
-    place: str
-    """File and row, for error messages."""
-    columns: Values
-
-    def __bytes__(self) -> bytes:
-        """Return its content, which is the same whatever format the row had."""
-        return self.ids.tobytes()
-
-
-@dataclass(frozen=True, eq=False)
-class TextRow:
-    """A text with columns. It is a sample of its own, so that they belong to all of its tokens and to no others."""
-
-    text: bytes
-    place: str
-    columns: Values
-
-    def __bytes__(self) -> bytes:
-        """Return its text."""
-        return self.text
 
 
 def token_row(

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 import warnings
+from typing import Any
 
 _TOKEN = re.compile(
     r"""(?P<string>'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")"""
     r"""|(?P<array>array\()|(?P<dtype>,\s*dtype=[\w<'"]+(?=\)))|(?P<unread>[#'"])|\w+|\S""",
     re.DOTALL,
 )
-_QUOTE = "['\"\u2018\u2019\u201c\u201d]"
-"""Office programs make quotes curly."""
-_TURNS = re.compile(rf"\s*(?:array\()?\[?\s*\{{\s*{_QUOTE}")
-_TURN_KEY = re.compile(rf"{_QUOTE}(role|content|from|value){_QUOTE}\s*:")
 
 
 def printed_value(text: str) -> object:
@@ -38,9 +36,18 @@ def printed_value(text: str) -> object:
         return ast.literal_eval("".join([*parts, text[end:]]))
 
 
-def looks_like_turns(text: str) -> bool:
-    """Whether a text begins as a printed turn or list of turns does, however it goes on."""
-    if not _TURNS.match(text):
-        return False
-    keys = set(_TURN_KEY.findall(text))
-    return {"role", "content"} <= keys or {"from", "value"} <= keys
+def parsed(value: object, brackets: str = "[{") -> Any:
+    """Return the list or object that a text has as JSON, or as Python or numpy print it; else the value itself."""
+    if not (isinstance(value, str) and value.lstrip().startswith(tuple(brackets))):
+        return value
+    for parse in (json.loads, printed_value):
+        try:
+            return parse(value.strip())
+        except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
+            continue
+    return value
+
+
+def parsed_list(value: object) -> object:
+    """Return the list that a table's cell has as JSON, or as pandas writes it; any other value as it is."""
+    return parsed(value, "[")

@@ -1,4 +1,7 @@
-"""Finds the document in a row of JSON, a table or a dataset: the text in one field, a conversation, or token ids."""
+"""Finds the document in a row of JSON, a table or a dataset: the text in one field, a conversation, or token ids.
+
+Conversations, preference pairs and exported chats are only recognised here. An extension reads each of these kinds.
+"""
 
 from __future__ import annotations
 
@@ -10,40 +13,28 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from orchestrator.data.chats.assistants import OPEN_WEBUI, assistant_of, branch_of
-from orchestrator.data.chats.ratings import RatedDown
-from orchestrator.data.errors import DataError
+from orchestrator.data.chats.assistants import OPEN_WEBUI, RatedDown, assistant_of
+from orchestrator.data.errors import DataError, LeftOutError, NullTextError
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import (
+from orchestrator.data.rows.conversation_shapes import (
     BESIDE_TURNS,
     FIELDS,
-    Conversation,
-    Document,
-    NullTextError,
-    TooLongError,
-    conversation_in,
+    PAIR_FIELD,
     field_name,
     has_conversation,
     is_preference,
+    names_turns,
+    no_pair,
     preference_fields,
     turns_in,
 )
+from orchestrator.data.rows.documents import Conversation, Document, TextRow
 from orchestrator.data.rows.embedded_pictures import PICTURES, without_pictures
+from orchestrator.data.rows.empty_values import ignored, without_filled_keys
 from orchestrator.data.rows.field_paths import MISSING, matching_names, paths_to, roots_of, value_at
 from orchestrator.data.rows.limits import MAX_ROW_BYTES, row_too_large
-from orchestrator.data.rows.numbers import (
-    ID_COLUMNS,
-    IDS,
-    LABELS,
-    WEIGHTS,
-    TextRow,
-    row_values,
-    token_row,
-    unread_weights,
-)
-from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair, pair_in
-from orchestrator.data.rows.tool_calls import without_filled_keys
-from orchestrator.data.rows.turns import LeftOutError, Turn, ignored
+from orchestrator.data.rows.numbers import ID_COLUMNS, IDS, LABELS, WEIGHTS, row_values, token_row, unread_weights
+from sharding.extensions import Hook
 
 USUAL_FIELDS = ("text", "content", "body", "document", "sentence", "story", "article", "review", "tweet", "code")
 """Names that people give to the field with the text."""
@@ -52,6 +43,14 @@ _NUMBERING = re.compile(r"(?i)(.*_)?(id|idx|index|label)|unnamed.*")
 _OF_TURNS = FIELDS - BESIDE_TURNS
 _SHOWN_NAMES = 12
 _KINDS = {bool: "true or false", int: "a number", float: "a number", list: "a list", dict: "an object", str: "a text"}
+
+_READ_CONVERSATION: Hook[Callable[[Mapping[Any, Any], str, str], Conversation]] = Hook(
+    "orchestrator", "conversation_rows", "conversation_in"
+)
+_READ_PAIR: Hook[Callable[..., tuple[Conversation, Conversation]]] = Hook("orchestrator", "pair_rows", "pair_in")
+_READ_CHAT: Hook[Callable[[Mapping[Any, Any], str, str, Notes, RatedDown], Iterator[Document]]] = Hook(
+    "orchestrator", "chats.exported_rows", "read_chat"
+)
 
 
 def has_document(names: Collection[Any], field: str) -> bool:
@@ -146,9 +145,8 @@ def _words_in(
 ) -> Iterator[Document]:
     """Yield the text or the conversation of a row, or the two of a pair."""
     if isinstance(row, Mapping) and (program := exporter_of(row, field)):
-        branch = branch_of(row, place, rated_down or {})
-        notes.add_all({*branch.remarks, (Topic.EXPORTED, program)}, os.path.basename(place))
-        yield from exported_documents(branch.turns(), place, notes)
+        read_chat = _READ_CHAT.require(f"{place}, which is a chat of {program},")
+        yield from read_chat(row, program, place, notes, rated_down or {})
         return
     if isinstance(row, Mapping) and field != PAIR_FIELD and _is_of_export(row, field):
         notes.add(Topic.OF_EXPORT, "", os.path.basename(place))
@@ -188,17 +186,6 @@ def _is_of_export(row: Mapping[Any, Any], field: str) -> bool:
     return is_chat and not has_conversation(row, field)
 
 
-def exported_documents(turns: list[Turn], place: str, notes: Notes) -> Iterator[Document]:
-    """Yield the conversation of an export. Nobody edits those, so one that cannot be learned is only counted."""
-    if not turns:
-        notes.add(Topic.SKIPPED, "without an answer to learn", os.path.basename(place))
-        return
-    try:
-        yield from documents_in({"messages": turns}, "", place, notes)
-    except TooLongError:
-        notes.add(Topic.SKIPPED, "above the limit of a conversation", os.path.basename(place))
-
-
 def table_documents(
     names: Sequence[str],
     rows: Callable[[list[str]], Iterable[tuple[str, dict[str, Any]]]],
@@ -226,9 +213,10 @@ def table_documents(
 
 
 def _pair(row: object, place: str, is_table: bool) -> tuple[Document, ...]:
+    if row is None or (isinstance(row, Mapping) and _is_blank(row)):
+        return (b"",)
     try:
-        is_blank = row is None or (isinstance(row, Mapping) and _is_blank(row))
-        return (b"",) if is_blank else pair_in(row, place, is_table=is_table)
+        return _READ_PAIR.require("train.objective=dpo")(row, place, is_table=is_table)
     except NullTextError:
         return (b"",)
 
@@ -253,11 +241,8 @@ def document_in(row: object, field: str, place: str) -> Document:
         row = {**row, field: turns}
     if _is_blank(row) and has_conversation(row):
         return b""
-    try:
-        if (conversation := conversation_in(row, field, place)) is not None:
-            return conversation
-    except NullTextError:
-        return b""
+    if names_turns(row, field) or has_conversation(row, field):
+        return _conversation(row, field, place)
     names = matching_names(row, field)
     if len(names) == 1 and names != [field]:
         return document_in(row, names[0], place)
@@ -274,6 +259,13 @@ def document_in(row: object, field: str, place: str) -> Document:
                 f"{place} has no text in the field '{field}', but inside another; set data.field={path[:80]}."
             )
     return text_in(row, field, place)
+
+
+def _conversation(row: Mapping[Any, Any], field: str, place: str) -> Document:
+    try:
+        return _READ_CONVERSATION.require(f"{place}, which is a conversation,")(row, field, place)
+    except NullTextError:
+        return b""
 
 
 def _at_paths(row: Mapping[Any, Any], field: str, place: str) -> Document:

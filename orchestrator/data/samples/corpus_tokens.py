@@ -1,4 +1,4 @@
-"""The microbatches of one corpus, of preference pairs, of a mix, and of a lesson: (step, index) -> token ids."""
+"""The microbatches of one corpus, of a mix, and of a lesson: (step, index) -> token ids."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from orchestrator.data.fingerprint import (
     with_packing,
 )
 from orchestrator.data.lessons.plan import LessonSamples
-from orchestrator.data.rows.numbers import TokenRow
+from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.samples.conversations import (
     ConversationSamples,
     Numbers,
@@ -32,7 +32,6 @@ from orchestrator.data.samples.leaks import Samples, first_tokens, without_leaks
 from orchestrator.data.samples.longer_rows import Epochs, Rows, joined
 from orchestrator.data.samples.microbatches import FirstSample, Microbatches
 from orchestrator.data.samples.mix import taken, turn
-from orchestrator.data.samples.pairs import PairSamples
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.places import SampleSpans
 from orchestrator.data.samples.shard_split import ShardSplit
@@ -42,7 +41,6 @@ from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 from sharding.columns import Column
-from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
 from sharding.train_config import TrainConfig
 
 _BEGINNING_TOKENS = 200
@@ -311,46 +309,6 @@ class CorpusTokens(Microbatches):
         """Return a sample of a source that is only validated on. Repeated conversations do not count."""
         sample = self.sample_in_mix(number, (0 for _ in self._train.lengthened_at))
         return sample if self.every_token_counts or number < self._planned.train else ~plain_ids(sample)
-
-
-class PairTokens(CorpusTokens):
-    """Implements `PairSource`. `sharding.plan.pairs` numbers the pairs, and says which one each sample belongs to."""
-
-    @cached_property
-    def _clean(self) -> Samples:
-        return self._planned  # equal pairs have equal prompts, so they are on the same side
-
-    @property
-    def _can_be_searched(self) -> bool:
-        return False
-
-    def pairs(self, numbers: Sequence[int]) -> Tokens:
-        """Return the chosen and the rejected sequence of each of these pairs, shape [B, T + 1]."""
-        return np.array([self._side(pair, side) for pair in numbers for side in (0, 1)], np.int32)
-
-    def train_sample(self, number: int) -> Tokens:
-        """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
-        return self._side(trained_pair(self._train, number // 2), number % 2)
-
-    def validation_sample(self, number: int) -> Tokens:
-        """Return a held-out sample, shape [T + 1]. After the last one, no token counts."""
-        return self._side(held_out_pair(self._train, number // 2), number % 2)
-
-    def row_of(self, pair: int) -> int:
-        """Return the number of a trained pair among the rows that were read."""
-        assert isinstance(self._planned, PairSamples)
-        return int(np.searchsorted(self._row_ends, self._planned.trained[2 * pair, 0], "right")) // 2
-
-    def _side(self, pair: int, side: int) -> Tokens:
-        ids = self._corpus.ids
-        trained = self._train.pairs
-        if pair == NO_PAIR:
-            return ~plain_ids(self._planned.train_sample(ids, 0))
-        if pair < trained:
-            return self._planned.train_sample(ids, 2 * pair + side)
-        if (own := self.validated_on) is not None:
-            return own._planned.train_sample(own.corpus.ids, 2 * (pair - trained) + side)
-        return self._planned.validation_sample(ids, 2 * (pair - trained) + side)
 
 
 class MixedTokens(Microbatches):

@@ -13,7 +13,7 @@ import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
 from actors.interface.token_source import Int32
-from orchestrator.data.rows.numbers import TokenRow
+from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.samples.places import QUICK_BYTES, SampleSpans, places_of
 from orchestrator.data.samples.row_samples import sample_columns
 from orchestrator.data.stored.kept_tokens import ValidationSet

@@ -20,7 +20,7 @@ from orchestrator.data.corpus.saved_dataset import SavedDataset
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.stored.opening import CorpusIds
 from orchestrator.data.tokens.preparation import begin_written, documents_of
 from orchestrator.data.tokens.tokenised import Tokenised

@@ -13,7 +13,8 @@ import numpy as np
 from actors.interface.counted_tokens import plain_ids
 from actors.interface.token_source import Int32
 from orchestrator.data.best_fit import best_fit, next_fit
-from orchestrator.data.rows.numbers import TokenRow, token_row
+from orchestrator.data.rows.documents import TokenRow
+from orchestrator.data.rows.numbers import token_row
 from orchestrator.data.tokens.column_store import ColumnTypes
 from orchestrator.data.tokens.id_store import Tokens, check_ids
 from sharding.columns import Column, packed, packed_width

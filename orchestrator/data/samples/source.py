@@ -27,18 +27,17 @@ from orchestrator.data.lessons.plan import MAKE_LESSON
 from orchestrator.data.lessons.rows import fitted, rows_of
 from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint, was_joined
 from orchestrator.data.row_lines import row_lines
-from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair
+from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 from orchestrator.data.samples.conversations import (
     one_text,
     plan_conversations,
 )
-from orchestrator.data.samples.corpus_tokens import CorpusTokens, LessonTokens, MixedTokens, PairTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, LessonTokens, MixedTokens
 from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.mix import shares_of
-from orchestrator.data.samples.pairs import plan_pairs
 from orchestrator.data.samples.shard_split import ShardSplit, find_split, split_key
 from orchestrator.data.samples.steered import SteeredTokens
 from orchestrator.data.samples.windows import plan_windows
@@ -50,8 +49,13 @@ from orchestrator.data.stored.source_digest import open_signed
 from orchestrator.data.tokens.column_store import ColumnTypes, common_columns
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
 from sharding.columns import Column, columns_of
+from sharding.extensions import Hook
 from sharding.plan.steering import Steering
 from sharding.train_config import TrainConfig
+
+_OPEN_PAIRS: Hook[Callable[[CorpusIds, DataConfig, TrainConfig, FirstSample], CorpusTokens]] = Hook(
+    "orchestrator", "pair_tokens", "open_pairs"
+)
 
 
 @dataclass(frozen=True)
@@ -255,15 +259,8 @@ class OpenTokens:
             )
         return [found[name] for name in self._columns]
 
-    def _pairs(self, corpus: CorpusIds) -> PairTokens:
-        data = self.data
-        train = self.train
-        if corpus.index is None or not isinstance(corpus, Tokenised) or corpus.record.has_given_ids:
-            raise no_pair(f"data.source '{data.source}'")
-        planned = plan_pairs(corpus.ids, corpus.index, train.seq_len, data.holdout, corpus.separator or 0, data.source)
-        if not 0 < train.pairs <= planned.train // 2:  # the launcher has not counted them yet
-            train = replace(train, pairs=planned.train // 2, held_out_pairs=planned.validation // 2)
-        return PairTokens(corpus, planned, train, self.begin, data=data)
+    def _pairs(self, corpus: CorpusIds) -> CorpusTokens:
+        return _OPEN_PAIRS.require("train.objective=dpo")(corpus, self.data, self.train, self.begin)
 
     def _one(
         self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()

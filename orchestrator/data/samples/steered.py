@@ -11,7 +11,7 @@ from typing import Any
 
 from actors.interface.token_source import Int32
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.numbers import TokenRow
+from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.samples.microbatches import FirstSample, Microbatches
 from orchestrator.data.samples.mix import shares_of, taken, turn

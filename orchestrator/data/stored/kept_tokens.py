@@ -25,7 +25,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
-from orchestrator.data.rows.numbers import TokenRow
+from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, key_without_copies, load_tokenised
 

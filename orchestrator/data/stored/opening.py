@@ -11,7 +11,7 @@ from orchestrator.data.corpus.bin_files import BinFiles
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError, no_columns
 from orchestrator.data.notes import Notes
-from orchestrator.data.rows.numbers import TokenRow
+from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.stored.bin_ids import open_bin_ids, open_files
 from orchestrator.data.stored.given_ids import stands_for_numbers, tokenizer_of_ids
 from orchestrator.data.stored.kept_tokens import find_kept, kept_name, kept_without_copies

@@ -22,7 +22,7 @@ from orchestrator.data.corpus.parts import Part
 from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import MAX_KINDS, Notes, Topic
-from orchestrator.data.rows.conversations import Conversation, Document
+from orchestrator.data.rows.documents import Conversation, Document
 from orchestrator.data.stored.bin_ids import FileIds
 from orchestrator.data.stored.work_files import Extent, WorkFiles
 from orchestrator.data.tokens.id_store import Tokens, dtype_for

@@ -33,7 +33,7 @@ from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST
 from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.data.rows.conversations import Conversation, Document
+from orchestrator.data.rows.documents import Conversation, Document
 from orchestrator.data.stored.bin_ids import open_files
 from orchestrator.data.stored.given_ids import tokenizer_of_ids
 from orchestrator.data.stored.place import Place

@@ -17,7 +17,7 @@ import numpy as np
 
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.numbers import Numbers, Values
+from orchestrator.data.rows.documents import Numbers, Values
 from orchestrator.data.tokens.id_store import CorpusRecord
 from sharding.columns import Column
 

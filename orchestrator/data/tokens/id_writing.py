@@ -6,9 +6,7 @@ Texts are encoded in batches on all cores, in memory that does not grow with the
 from __future__ import annotations
 
 import array
-import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain, tee
@@ -21,16 +19,16 @@ from actors.interface.counted_tokens import plain_ids
 from orchestrator.data.digest import RunningDigest, digest
 from orchestrator.data.errors import DataError, needs_text
 from orchestrator.data.fingerprint import corpus_fingerprint
-from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import Conversation, Document
-from orchestrator.data.rows.numbers import TextRow, TokenRow, extremes
+from orchestrator.data.notes import Notes
+from orchestrator.data.rows.documents import Conversation, Document, TextRow, TokenRow
+from orchestrator.data.rows.numbers import extremes
 from orchestrator.data.tokens import id_store
-from orchestrator.data.tokens.answers import ConversationEncoder
-from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.column_store import writing_columns
 from orchestrator.data.tokens.pieces import Piece, pieces
 from orchestrator.data.tokens.repeats import finding_repeats
 from orchestrator.data.tokens.tokenizer import Ids, SubwordTokenizer, Tokenizer
+from orchestrator.data.tokens.tokenizer_fit import TokenizerFit
+from sharding.extensions import Hook
 from sharding.limits import allowed_cores
 
 CONVERSATION_IDS = np.dtype("<i4")
@@ -43,8 +41,9 @@ _PIECE_COST = 64
 """What a piece takes beside its text, in characters."""
 _Batch = list[tuple[Piece, bytes | None]]
 """The last piece of a document has that document beside it."""
-_EXAMINED_BYTES = 2**18
-_LIKE_A_NAME = re.compile(rb"<[^<>\s]{1,40}>|\[[/A-Z_]{2,24}\]")
+_ENCODE_CONVERSATIONS: Hook[Callable[[Iterable[Conversation], Tokenizer, Notes, Iterable[bytes]], Encoded]] = Hook(
+    "orchestrator", "conversation_ids", "conversation_ids"
+)
 
 
 class MaskedRowError(Exception):
@@ -114,6 +113,7 @@ def encode_documents(
     documents = rest if first is None else chain([first], rest)
     match first:
         case Conversation():
+            conversation_ids = _ENCODE_CONVERSATIONS.require(f"{first.place}, which is a conversation,")
             return CONVERSATION_IDS, conversation_ids(_all(Conversation, documents), tokenizer, notes, known)
         case TokenRow():
             return CONVERSATION_IDS, _given_ids(_all(TokenRow, documents), tokenizer.vocab_size)
@@ -184,7 +184,7 @@ def text_ids(
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each text with its ids as `id_store.dtype_for` has them: a model's first token, the text, the separator."""
     dtype = id_store.dtype_for(tokenizer.vocab_size)
-    fit = _Fit(tokenizer, notes)
+    fit = TokenizerFit(tokenizer, notes)
     beginning, separator = (
         np.array([] if token is None else [token], dtype).tobytes()
         for token in (tokenizer.beginning, tokenizer.separator)
@@ -197,23 +197,6 @@ def text_ids(
     for document, ids in encoded_texts(texts, tokenizer):
         fit.add(document, ids)
         yield document, beginning + ids.astype(dtype, copy=False).tobytes() + separator
-    fit.finish()
-
-
-def conversation_ids(
-    documents: Iterable[Conversation], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
-) -> Iterator[tuple[Document, bytes]]:
-    """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
-    encoder = ConversationEncoder(ChatTokenizer(tokenizer), notes)
-    fit = _Fit(tokenizer, notes)
-    conversations = iter(documents)
-    for stored, conversation in zip(known, conversations, strict=False):
-        fit.add(conversation.text(), plain_ids(np.frombuffer(stored, "<i4", len(stored) // 4)), names_are_text=False)
-        yield conversation, stored
-    for batch in _conversation_batches(conversations):
-        for conversation, ids in zip(batch, encoder.encode_batch(batch), strict=True):
-            fit.add(conversation.text(), plain_ids(ids), names_are_text=False)
-            yield conversation, ids.astype("<i4", copy=False).tobytes()
     fit.finish()
 
 
@@ -264,20 +247,6 @@ def _all[Kind: Document](kind: type[Kind], documents: Iterable[Document]) -> Ite
             raise _mixed(last, document, "after") if isinstance(document, bytes) else _mixed(document, last, "before")
         last = document
         yield document
-
-
-def _conversation_batches(documents: Iterable[Conversation]) -> Iterator[list[Conversation]]:
-    batch: list[Conversation] = []
-    size = 0
-    for document in documents:
-        if size >= BATCH_CHARACTERS // 2:  # their tokens have offsets, too
-            yield batch
-            batch = []
-            size = 0
-        batch.append(document)
-        size += len(bytes(document))
-    if batch:
-        yield batch
 
 
 def _mixed(row: Document, other: Document, side: str) -> DataError:
@@ -331,39 +300,3 @@ def _encoded(batches: Iterable[_Batch], tokenizer: SubwordTokenizer) -> Iterator
                 yield done, result.result()
         for done, result in waiting:
             yield done, result.result()
-
-
-class _Fit:
-    """Counts the signs that a tokenizer does not fit a corpus. It is shown each document with its ids."""
-
-    def __init__(self, tokenizer: Tokenizer, notes: Notes) -> None:
-        self._tokenizer = tokenizer if isinstance(tokenizer, SubwordTokenizer) else None
-        self._notes = notes
-        self._names = {name.encode() for name in self._tokenizer.special_names} if self._tokenizer else set()
-        self._characters: Counter[str] = Counter()
-        self._left = _EXAMINED_BYTES
-
-    def add(self, text: bytes, ids: Ids, *, names_are_text: bool = True) -> None:
-        """Count unknown tokens, and names of special tokens that were encoded as plain text."""
-        if self._tokenizer is None:
-            return
-        if self._tokenizer.unknown is not None:
-            self._notes.add(Topic.UNKNOWN, number=int(np.count_nonzero(ids == self._tokenizer.unknown)))
-        if names_are_text and (b"<" in text or b"[" in text):
-            for found in _LIKE_A_NAME.finditer(text):
-                if found[0] in self._names:
-                    self._notes.add(Topic.SPECIAL, example=found[0].decode())
-        if self._left > 0:
-            self._characters.update(text[: self._left].decode("utf-8", "ignore"))
-            self._left -= len(text)
-
-    def finish(self) -> None:
-        """Count the letters of the first documents that get no id: BPE without an unknown token drops them."""
-        if self._tokenizer is None:
-            return
-        letters = {letter: number for letter, number in self._characters.most_common() if letter.isalnum()}
-        ids_of = self._tokenizer.ids_of
-        unknown = self._tokenizer.unknown
-        if dropped := [one for one in letters if (ids := ids_of(one)) == ids_of(2 * one) and unknown not in ids]:
-            share = sum(letters[letter] for letter in dropped) / sum(letters.values())
-            self._notes.add(Topic.DROPPED, example="".join(dropped[:5]), number=max(1, round(1000 * share)))

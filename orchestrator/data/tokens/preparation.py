@@ -20,10 +20,8 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.reading import END_OF_TEXT
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import MAX_CONVERSATION_BYTES, Conversation, Document
-from orchestrator.data.rows.numbers import TextRow, TokenRow
-from orchestrator.data.rows.pairs import PAIR_FIELD
-from orchestrator.data.rows.turns import new_turn
+from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
+from orchestrator.data.rows.documents import MAX_CONVERSATION_BYTES, Conversation, Document, TextRow, TokenRow, new_turn
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.id_writing import text_of

@@ -28,7 +28,7 @@ from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError, all_held_out
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.documents import Document
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.column_store import StoredColumn, load_columns

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.data.chats.branch import TOOLS, UNFINISHED, Branch, path_to
-from orchestrator.data.chats.markup import MARKUP, without_chatgpt_marks
-from orchestrator.data.chats.ratings import RATED_DOWN, RatedDown, is_rated_down
+from orchestrator.conversations.markup import MARKUP, without_chatgpt_marks
+from orchestrator.conversations.ratings import RATED_DOWN, is_rated_down
+from orchestrator.data.chats.assistants import RatedDown
+from orchestrator.readers.chats.branch import TOOLS, UNFINISHED, Branch, path_to
 
 _SHOWN = ("text", "multimodal_text")
 _MAKERS = ("canmore", "dalle", "image_gen")

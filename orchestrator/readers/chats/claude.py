@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.data.chats.branch import TOOLS, UNFINISHED, Branch, path_to
-from orchestrator.data.chats.markup import without_claude_marks
-from orchestrator.data.chats.ratings import RATED_DOWN, RatedDown, is_rated_down
+from orchestrator.conversations.markup import without_claude_marks
+from orchestrator.conversations.ratings import RATED_DOWN, is_rated_down
+from orchestrator.data.chats.assistants import RatedDown
+from orchestrator.readers.chats.branch import TOOLS, UNFINISHED, Branch, path_to
 
 MESSAGES = "chat_messages"
 _PARENT = "parent_message_uuid"

@@ -18,9 +18,9 @@ from orchestrator.data.formats.json_rows import lists_of_messages
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.text import read_text, text_documents
 from orchestrator.data.notes import Topic
-from orchestrator.data.rows.conversations import Document
-from orchestrator.data.rows.rows import exported_documents
+from orchestrator.data.rows.documents import Document
 from orchestrator.readers.chats.dialogues import NOTICES, Message, answerers, by_topic, dialogues
+from orchestrator.readers.chats.exported_rows import exported_documents
 from orchestrator.readers.chats.whatsapp import whatsapp_messages
 
 _SHOWN_NAMES = 8

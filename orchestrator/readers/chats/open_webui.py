@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.data.chats.assistants import chat_in, is_feedback_row, tree_of
-from orchestrator.data.chats.branch import UNFINISHED, Branch, path_to
-from orchestrator.data.chats.markup import without_details, without_source_numbers
-from orchestrator.data.chats.ratings import RATED_DOWN, RatedDown, is_down, is_rated_down
+from orchestrator.conversations.markup import without_details, without_source_numbers
+from orchestrator.conversations.ratings import RATED_DOWN, is_down, is_rated_down
+from orchestrator.data.chats.assistants import RatedDown, chat_in, is_feedback_row, tree_of
+from orchestrator.readers.chats.branch import UNFINISHED, Branch, path_to
 
 
 def open_webui_branch(row: Mapping[Any, Any], rated_down: RatedDown) -> Branch:

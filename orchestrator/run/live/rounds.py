@@ -17,7 +17,8 @@ from actors.interface.token_source import Int32
 from actors.interface.tracebacks import shortened
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.numbers import IDS, Numbers, TokenRow, row_values, token_row
+from orchestrator.data.rows.documents import Numbers, TokenRow
+from orchestrator.data.rows.numbers import IDS, row_values, token_row
 from orchestrator.run.live.model import LiveModel, ReadWeights
 from sharding.columns import Column, columns_of, packed, packed_width
 from sharding.parts import load_part

@@ -13,7 +13,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NAMED_SOURCES, DataConfig
 from orchestrator.data.corpus.corpus import has_ids_beside_text, open_corpus
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.numbers import IDS, TokenRow
+from orchestrator.data.rows.documents import TokenRow
+from orchestrator.data.rows.numbers import IDS
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.run.checkpoints.resumed_data import earlier_data
 from orchestrator.run.migrations.begun_trainings import begun_on_texts

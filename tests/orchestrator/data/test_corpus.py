@@ -20,7 +20,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.corpus import StandardLibrary, content_hash, identity, open_corpus
+from orchestrator.data.corpus.corpus import content_hash, identity, open_corpus
+from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.text import text_documents
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from orchestrator.conversations import conversation_rows
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
-from orchestrator.data.formats import formats
-from orchestrator.data.rows import conversations
-from orchestrator.data.rows.pairs import PAIR_FIELD
+from orchestrator.data.formats import decompression
+from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 from tests.orchestrator.data.corpus.exports import PICTURE, chatgpt, gpt, open_webui
 from tests.orchestrator.data.corpus.reading import read, refusal, write, zipped
 
@@ -107,13 +107,13 @@ def test_other_ratings_give_other_tokens(tmp_path, learned):
 
 
 def test_an_archive_that_grows_too_much_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(formats, "FREE_BYTES", 1000)
+    monkeypatch.setattr(decompression, "FREE_BYTES", 1000)
     chats = [chatgpt(gpt("user", "a" * 10**6))]
     assert "which is the limit" in refusal(write(tmp_path / "a.zip", zipped({"conversations.json": chats})))
 
 
 def test_one_chat_above_the_limit_is_counted_and_a_damaged_one_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(conversations, "MAX_CONVERSATION_BYTES", 500)
+    monkeypatch.setattr(conversation_rows, "MAX_CONVERSATION_BYTES", 500)
     long = chatgpt(gpt("user", "a" * 600), gpt("assistant", "b"))
     documents, said = read(write(tmp_path / "a.json", [long, chatgpt(*BEANS), chatgpt()]))
     assert documents == [BOTH] and "1 row above the limit" in said and "1 row without an answer" in said

@@ -12,7 +12,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.run.preparation.data_summary import reading_lines
 
 

@@ -27,7 +27,8 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats import formats
-from orchestrator.data.formats.formats import ARCHIVE, DECOMPRESSORS, FORMATS, Format
+from orchestrator.data.formats.decompression import DECOMPRESSORS
+from orchestrator.data.formats.formats import ARCHIVE, FORMATS, Format
 from sharding.extensions import Hook
 
 ROWS = b'{"text": "one"}\n{"text": "two"}\n'
@@ -286,7 +287,7 @@ def test_plain_text_loads_no_other_reader(tmp_path: Path) -> None:
     loaded = subprocess.check_output([sys.executable, "-c", program, str(tmp_path)], text=True).split()
     named = [format.reader for format in vars(formats).values() if isinstance(format, Format)]
     readers = {reader.partition(":")[0] for reader in named if isinstance(reader, str)}
-    assert readers & set(loaded) == {formats.__name__, formats.TEXT.reader.partition(":")[0]}
+    assert readers & set(loaded) == {formats.TEXT.reader.partition(":")[0]}
     assert not [name for name in loaded if name.startswith("orchestrator.readers.")]
 
 

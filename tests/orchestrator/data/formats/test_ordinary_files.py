@@ -13,13 +13,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from orchestrator.conversations import conversation_rows
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
-from orchestrator.data.formats import formats, json_rows, tables
+from orchestrator.data.formats import decompression, formats, json_rows, tables
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows import conversations
 
 TWO = ["One, two", "Grüße"]
 ROWS = [{"id": number, "text": text} for number, text in enumerate(TWO)]
@@ -245,8 +245,8 @@ def test_rows_and_compressed_files_have_limits(read, monkeypatch):
         monkeypatch.setattr(module, "MAX_ROW_BYTES", 1000)
     monkeypatch.setattr(json_rows, "BLOCK_BYTES", 100)
     monkeypatch.setattr(json_rows, "_SMALL_OBJECT", 200)
-    monkeypatch.setattr(formats, "FREE_BYTES", 2**20)
-    monkeypatch.setattr(conversations, "MAX_CONVERSATION_BYTES", 500)
+    monkeypatch.setattr(decompression, "FREE_BYTES", 2**20)
+    monkeypatch.setattr(conversation_rows, "MAX_CONVERSATION_BYTES", 500)
     row = json.dumps({"text": "a" * 2000})
     for name, content in {"a.jsonl": row, "a.json": f"[{row}]", "a.csv": 'text\n"' + "a\n" * 1000}.items():
         assert "begins a row of more than 64 MiB" in refusal(read, name, content)

@@ -20,13 +20,14 @@ from typing import Any
 import numpy as np
 
 from actors.interface.token_source import Int32
+from orchestrator.conversations.lost_pieces import ANSWER, CALLS, REASONING_KEYS, Piece, lost_pieces, mark_for
+from orchestrator.conversations.turns import marks_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import Conversation
-from orchestrator.data.rows.turns import Turn, ignored, marks_in
+from orchestrator.data.rows.documents import Conversation, Turn
+from orchestrator.data.rows.empty_values import ignored
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.lost_pieces import ANSWER, CALLS, REASONING_KEYS, Piece, lost_pieces, mark_for
 
 Spans = dict[int, tuple[int, int]]
 """Number of a message -> range of its characters in the text."""

@@ -5,26 +5,11 @@ That is the form of transformers: `{"type": "function", "function": {"name": ...
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.data.rows.printed_values import printed_value
-
-_ARGUMENTS = ("arguments", "args", "parameters", "input")
-_SCHEMAS = ("input_schema", "inputSchema")
-
-
-def parsed(value: object, brackets: str = "[{") -> Any:
-    """Return the list or object that a text has as JSON, or as Python or numpy print it; else the value itself."""
-    if not (isinstance(value, str) and value.lstrip().startswith(tuple(brackets))):
-        return value
-    for parse in (json.loads, printed_value):
-        try:
-            return parse(value.strip())
-        except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
-            continue
-    return value
+from orchestrator.data.rows.empty_values import ARGUMENT_KEYS, SCHEMA_KEYS, without_nulls
+from orchestrator.data.rows.printed_values import parsed
 
 
 def calls_in(value: object) -> list[dict[str, Any]]:
@@ -39,7 +24,9 @@ def _call(given: object) -> dict[str, Any]:
         raise ValueError("a call of a tool without a 'name'")
     if given.keys() == {"name"}:
         return dict(given)
-    arguments: object = next((function[key] for key in _ARGUMENTS if function.get(key) not in (None, "", "null")), {})
+    arguments: object = next(
+        (function[key] for key in ARGUMENT_KEYS if function.get(key) not in (None, "", "null")), {}
+    )
     arguments = parsed(parsed(arguments, '{"'))  # some programs encode them twice
     if not isinstance(arguments, Mapping):
         raise ValueError("a call of a tool whose arguments are no JSON object")
@@ -54,27 +41,10 @@ def described_tool(given: object) -> Any:
     if not isinstance(function, Mapping) or "name" not in function or given == {"name": function["name"]}:
         return given
     kept = {key: one for key, one in function.items() if one is not None and key != "type"}
-    plain = {"parameters" if key in _SCHEMAS else key: one for key, one in kept.items()}
+    plain = {"parameters" if key in SCHEMA_KEYS else key: one for key, one in kept.items()}
     if isinstance(schema := parsed(plain.get("parameters")), Mapping):
         plain["parameters"] = without_nulls(schema, keep=("default", "const"))
     return {"type": "function", "function": plain}
-
-
-def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
-    """Return a value without the keys, at any depth, that are null, apart from those to `keep`."""
-    if isinstance(value, Mapping):
-        return {key: without_nulls(one, keep) for key, one in value.items() if one is not None or key in keep}
-    return [without_nulls(one, keep) for one in value] if isinstance(value, list) else value
-
-
-def without_filled_keys(value: Any) -> Any:
-    """Return a row of Parquet or of a data set without the nulls by which each call has the keys of all calls."""
-    if isinstance(value, Mapping):
-        inner = (*_ARGUMENTS, *_SCHEMAS, "chat_template_kwargs")
-        return {key: (without_nulls if key in inner else without_filled_keys)(one) for key, one in value.items()}
-    if not isinstance(value, list) or (value and isinstance(value[0], int | float)):  # token ids are many
-        return value
-    return list(map(without_filled_keys, value))
 
 
 def drop_undeclared_nulls(calls: list[dict[str, Any]], tools: list[Any]) -> None:

@@ -7,21 +7,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from orchestrator.conversations.conversation_rows import conversation_in, printed_turns
+from orchestrator.conversations.turns import BadRowError, looks_like_turns
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.conversations import (
-    BESIDE_TURNS,
-    Conversation,
-    conversation_in,
-    parsed_list,
-    preference_fields,
-    printed_turns,
-    turns_in,
-)
-from orchestrator.data.rows.printed_values import looks_like_turns
-from orchestrator.data.rows.turns import BadRowError, Turn, ignored
+from orchestrator.data.rows.conversation_shapes import BESIDE_TURNS, no_pair, preference_fields, turns_in
+from orchestrator.data.rows.documents import Conversation, Turn
+from orchestrator.data.rows.empty_values import ignored
+from orchestrator.data.rows.printed_values import parsed_list
 
-PAIR_FIELD = "chosen and rejected"
-"""The value that takes the place of `data.field` in preference tuning."""
 _PROMPTS = ("prompt", "conversations", "conversation", "messages", "instruction", "question", "input")
 _CONTEXT = BESIDE_TURNS - {"label"}
 """The label of a pair often says which answer was shown first."""
@@ -32,14 +25,6 @@ _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
 _PRINTED_OBJECTS = re.compile(r"\s*\[\s*\{\s*'")
 _Said = list[tuple[str, str]]
 """The role and the text of each turn."""
-
-
-def no_pair(place: str) -> DataError:
-    """Return the error for a row or a file that has no pairs."""
-    return DataError(
-        f"{place} has no 'chosen' and 'rejected' answer, which train.objective=dpo needs; give each row a prompt and "
-        "both answers, or leave that setting out."
-    )
 
 
 def pair_in(row: object, place: str, *, is_table: bool = False) -> tuple[Conversation, Conversation]:
@@ -141,7 +126,6 @@ class _PairReader:
         if not more or turns != [{"role": "user", "content": self._row[name]}]:
             return turns
         alpaca = conversation_in({"instruction": self._row[name], "output": "-", **more}, "", self._place)
-        assert alpaca is not None
         self.read |= {key for key in more if not any(kind == repr(key) for _, kind in alpaca.remarks)}
         return alpaca.messages[:-1]
 
@@ -168,9 +152,7 @@ class _PairReader:
         return [{"role": role, "content": value}]
 
     def _parsed(self, turns: list[Any], context: Mapping[str, Any]) -> Conversation:
-        found = conversation_in({**context, "messages": turns}, "", self._place, of_pair=True)
-        assert found is not None
-        return found
+        return conversation_in({**context, "messages": turns}, "", self._place, of_pair=True)
 
     def _messages(self, turns: list[Any]) -> list[Turn]:
         return self._parsed(turns, {}).messages

@@ -17,13 +17,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from actors.interface.counted_tokens import plain_ids
+from orchestrator.conversations import lost_pieces
+from orchestrator.conversations.answers import ConversationEncoder
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.rows.rows import documents_in
-from orchestrator.data.tokens import lost_pieces
-from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import open_tokenised

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-RatedDown = Mapping[str, frozenset[str]]
-"""The id of a chat -> the ids of such answers in it."""
 RATED_DOWN = "that is rated down"
 
 _KEYS = ("annotation", "feedback", "chat_feedback", "rating")
@@ -23,12 +21,3 @@ def is_down(rating: object) -> bool:
 def is_rated_down(message: Mapping[str, Any]) -> bool:
     """Whether a message carries such a rating."""
     return any(is_down(message[key]) for key in _KEYS if key in message)
-
-
-def rated_down_in(feedback: Iterable[Mapping[str, Any]]) -> RatedDown:
-    """Return what the entries of ChatGPT's `message_feedback.json` rate down."""
-    found: dict[str, frozenset[str]] = {}
-    for entry in filter(is_down, feedback):
-        chat = str(entry.get("conversation_id"))
-        found[chat] = found.get(chat, frozenset()) | {str(entry.get("message_id") or entry.get("id"))}
-    return found

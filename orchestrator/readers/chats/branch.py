@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from orchestrator.data.chats.markup import MARKUP
+from orchestrator.conversations.markup import MARKUP
+from orchestrator.conversations.turns import UNSEEN
 from orchestrator.data.notes import Topic
 
 UNFINISHED = "that was stopped or has failed"
-UNSEEN = "that follows an attached picture or file"
 TOOLS = "the steps of a chat program's tools"
 
 

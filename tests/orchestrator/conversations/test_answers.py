@@ -7,9 +7,10 @@ from itertools import groupby
 import pytest
 
 from actors.interface.counted_tokens import plain_ids
+from orchestrator.conversations.answers import ConversationEncoder
+from orchestrator.conversations.conversation_rows import conversation_in
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.conversations import Conversation, conversation_in
-from orchestrator.data.tokens.answers import ConversationEncoder
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
@@ -123,6 +124,6 @@ def test_a_long_conversation_has_the_same_ids_when_it_is_encoded_in_pieces(tmp_p
     turns = [{"role": role, "content": " It is  Paris <turn "} for role in ("user", "assistant") * 4]
     conversation = Conversation(turns, [1, 3, 7], None, "")
     whole = ConversationEncoder(tokenizer).encode(conversation)
-    monkeypatch.setattr("orchestrator.data.tokens.answers._PIECE", 1)
+    monkeypatch.setattr("orchestrator.conversations.answers._PIECE", 1)
     assert len(list(tokenizer.pieces(tokenizer.template.render(turns), 1))) > len(turns)
     assert ConversationEncoder(tokenizer).encode(conversation).tolist() == whole.tolist()

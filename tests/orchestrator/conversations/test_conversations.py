@@ -10,9 +10,9 @@ import pytest
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.config.run_config import RunConfig
+from orchestrator.conversations.conversation_rows import conversation_in
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
-from orchestrator.data.rows.conversations import conversation_in
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.resolve import resolve_data

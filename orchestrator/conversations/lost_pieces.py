@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.rows.documents import Conversation
 from orchestrator.data.tokens.chat_template import TemplateError
 
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.formats.tables import read_table
-from orchestrator.data.rows.pairs import PAIR_FIELD, pair_in
-from tests.orchestrator.data.chat.test_inputs import answer, user
+from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
+from orchestrator.preference_pairs.pair_rows import pair_in
+from tests.orchestrator.conversations.test_inputs import answer, user
 
 SYSTEM = {"role": "system", "content": "Be brief."}
 TEXTS = st.text("ab é'\"\\\n,#.[]{}", min_size=1, max_size=8).map(lambda text: f"x{text}x")

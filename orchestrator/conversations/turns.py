@@ -11,18 +11,17 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-import numpy as np
-
-from orchestrator.data.chats.branch import UNSEEN
-from orchestrator.data.chats.markup import MARKUP, without_details
-from orchestrator.data.errors import DataError
+from orchestrator.conversations.markup import MARKUP, without_details
+from orchestrator.conversations.tool_calls import calls_in
+from orchestrator.data.errors import LeftOutError
 from orchestrator.data.notes import Topic
+from orchestrator.data.rows.conversation_shapes import LEARNS, MEDIA, SKIPS
+from orchestrator.data.rows.documents import Remarks, Turn, new_turn
 from orchestrator.data.rows.embedded_pictures import PICTURES, without_pictures
-from orchestrator.data.rows.tool_calls import calls_in, parsed
+from orchestrator.data.rows.empty_values import ignored, is_empty
+from orchestrator.data.rows.printed_values import parsed
 
-Turn = dict[str, Any]
-Remarks = set[tuple[Topic, str]]
-"""What the start should say about a row, as topics and kinds of `Notes`."""
+UNSEEN = "that follows an attached picture or file"
 _CALLERS = ("function_call", "tool_call", "tool_calls")
 """Speakers whose whole text is a call, and keys of a turn that have calls."""
 _ROLES = {
@@ -36,33 +35,13 @@ _READ_KEYS = ("role", "from", "content", "value", "weight", *_CALLERS)
 _TEXT_KEYS = ("text", "value", "content")
 _TEXT_TYPES = (None, "text", "input_text", "output_text")
 
-LEARNS = frozenset(
-    [
-        "weight",
-        "label",
-        "kto_tag",
-        "train",
-        "training",
-        "trainable",
-        "learn",
-        "loss",
-        "loss_mask",
-        "loss_scale",
-        "loss_weight",
-        "step_loss_mask",
-    ]
-)
-"""These keys say with a false value or 0 that something is not to be learned."""
-SKIPS = frozenset(("mask", "masked"))
-"""The keys whose true value says that a turn is not learned."""
 DETAILS = frozenset(("train_detail", "train_details", "training_detail"))
 """The keys that have a list of such marks for ranges of a turn's characters."""
-MEDIA = frozenset(
-    f"{medium}{ending}"
-    for medium in ("image", "video", "audio")
-    for ending in ("", "s", "_url", "_urls", "_path", "_paths")
-)
 _SHOWN_PICTURE = re.compile(r"\]\(data:image/[\w.+-]+;base64,[A-Za-z0-9+/]{64}")
+_QUOTE = "['\"\u2018\u2019\u201c\u201d]"
+"""Office programs make quotes curly."""
+_PRINTED_TURNS = re.compile(rf"\s*(?:array\()?\[?\s*\{{\s*{_QUOTE}")
+_TURN_KEY = re.compile(rf"{_QUOTE}(role|content|from|value){_QUOTE}\s*:")
 _TRUTHS = dict.fromkeys(("true", "1", "1.0", "yes"), True) | dict.fromkeys(("false", "0", "0.0", "no"), False)
 
 
@@ -72,15 +51,6 @@ class BadRowError(Exception):
 
 class NullError(BadRowError):
     """What is wrong is a null."""
-
-
-class LeftOutError(DataError):
-    """A row is valid, but must not be learned. The message says which rows are like it."""
-
-
-def new_turn(role: str, content: str) -> Turn:
-    """Return a turn that has only a text."""
-    return {"role": role, "content": content}
 
 
 def read_turns(value: object, name: str, remarks: Remarks) -> list[Turn]:
@@ -211,11 +181,6 @@ def check_media(thing: Mapping[Any, Any]) -> None:
         raise LeftOutError(f"with other media than text in '{key}'")
 
 
-def ignored(thing: Mapping[Any, Any], read: set[Any], of: str = "") -> Remarks:
-    """Return a remark for each key that says something and is not `read`."""
-    return {(Topic.IGNORED, f"{str(key)[:40]!r}{of}") for key in thing.keys() - read if not is_empty(thing[key])}
-
-
 def read_text(value: object, where: str) -> str:
     """Return content that is a text, a number, or a list of parts with text."""
     if isinstance(value, str):
@@ -277,8 +242,9 @@ def shows_picture(turn: Mapping[Any, Any]) -> bool:
     return isinstance(text, str) and bool(_SHOWN_PICTURE.search(text))
 
 
-def is_empty(value: object) -> bool:
-    """Whether a value says nothing. Tables have empty texts for that, and pandas has NaN."""
-    if isinstance(value, np.ndarray):
-        return not value.size
-    return value is None or value != value or value in ("", "[]", [], {})
+def looks_like_turns(text: str) -> bool:
+    """Whether a text begins as a printed turn or list of turns does, however it goes on."""
+    if not _PRINTED_TURNS.match(text):
+        return False
+    keys = set(_TURN_KEY.findall(text))
+    return {"role", "content"} <= keys or {"from", "value"} <= keys
