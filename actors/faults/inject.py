@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol
 
 from actors.faults import signals
-from actors.faults.lies import Liar
+from actors.faults.hook import FaultHook, FaultVictim, new_liar
 from actors.faults.log import FaultLog
 from actors.faults.trigger import Trigger, phases_of
 from actors.interface.fault_schedule import Fault, FaultKind, FaultTarget, StepPhase
@@ -22,36 +21,6 @@ from actors.steps.shared.step_state import StepContext
 SEND_FIRST_S = 0.002
 """Delay of a fault that happens after a message is sent. With less, the message may be lost; with more, the participant
 may already be in the next phase."""
-
-
-class FaultVictim(Protocol):
-    """What can be injected into a participant from inside."""
-
-    def shard_processes(self) -> list[int]:
-        """Return the process ids of its shards."""
-
-    def slow_down(self, factor: float, seconds: float) -> None:
-        """Make the jobs of the participant's shards take `factor` times as long, for `seconds`."""
-
-    def cut_off(self, keep: Callable[[str, int, int], bool] | None, *, both: bool) -> None:
-        """Cut its links to all but those whose (name, stage, replica) are kept; None heals."""
-
-
-class FaultHook:
-    """What `StepDriver` calls, so that faults can happen at a chosen moment of a step. By default, none does."""
-
-    def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
-        """The participant is about to carry out an effect."""
-
-    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
-        """Return what is carried out instead of an effect."""
-        return (effect,)
-
-    def in_step(self, step: int, *, leads: bool) -> None:
-        """The participant works in this step."""
-
-    def close(self) -> None:
-        """No fault happens from now on."""
 
 
 class Injector(FaultHook):
@@ -72,11 +41,12 @@ class Injector(FaultHook):
         self._timers: list[asyncio.TimerHandle] | None = None
         """The timers of faults at a second; None before training has begun."""
         self._cuts = 0
-        self._liar = Liar()
+        has_lies = any(fault.what is FaultKind.LIE for fault in spec.faults)
+        self._liar = new_liar() if has_lies else None
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
         """Return what a liar does instead."""
-        return self._liar.instead(effect, context)
+        return (effect,) if self._liar is None else self._liar.instead(effect, context)
 
     def close(self) -> None:
         """No fault happens from now on."""
@@ -124,7 +94,7 @@ class Injector(FaultHook):
                 self._victim.slow_down(fault.factor, fault.seconds)
             case FaultKind.PARTITION | FaultKind.ONE_WAY:
                 self._cut(fault)
-            case FaultKind.LIE if fault.lie is not None:
+            case FaultKind.LIE if fault.lie is not None and self._liar is not None:
                 self._liar.begin(fault.lie)
 
     def _cut(self, fault: Fault) -> None:

@@ -17,7 +17,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from actors.faults.inject import FaultHook, FaultVictim, injector_for
+from actors.faults.hook import FaultHook, FaultVictim
+from actors.faults.inject import injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
 from actors.interface.live_rows import OpenLiveRows

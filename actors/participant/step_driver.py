@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from actors.faults.inject import FaultHook
+from actors.faults.hook import FaultHook
 from actors.faults.trigger import step_of
 from actors.interface.clock import Clock
 from actors.messaging.gossip_driver import GossipDriver

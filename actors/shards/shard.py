@@ -1,263 +1,50 @@
-"""One device of a participant: runs passes and operations on its `StageEngine`.
-
-Begin with `Shard`. The `Protocol` classes list what it needs of an engine, so that simulations can pass simpler ones.
-"""
+"""One device of a participant: runs passes and operations on its `StageEngine`."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, cast
-
-import numpy.typing as npt
+from typing import TYPE_CHECKING, cast
 
 from actors.interface.counted_tokens import columns_in, loss_scale, split_labels
 from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import upload_meter
-from actors.shards.cheats import Cheater, Glitch
+from actors.shards.engine_interface import Array, Arrays, CalibratingEngine, PairEngine, ShardEngine
 from actors.shards.extension import PARAMETER, ReadParameters
+from actors.shards.kept_gradients import KeptGradients
 from actors.shards.operations import UPDATES, Answer, Operation, SnapshotFailed
 from actors.shards.part_errors import PartErrorWatch
 from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
+from actors.shards.wrong_work import WrongWork
 from actors.steps.averaging.formats import rounding_to
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared import effects, events
-from actors.steps.shared.arrays import MAX_AVERAGES, Float32, KeptGradient, as_checksum
-from actors.steps.shared.arrays import sum_of_squares as _sum_of_squares
-from actors.steps.shared.effects import ExportGradient
+from actors.steps.shared.arrays import Float32, KeptGradient, as_checksum, sum_of_squares
 from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from sharding.codecs.by_token import sending_ranks
 from sharding.codecs.gradient_layout import gradient_layout
-from sharding.engine.interface import Engine
 from sharding.finite import InputNotFiniteError, Origin, are_finite
-from sharding.plan.named_sums import LoadSigns, NamedSums
-from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
+from sharding.plan.named_sums import NamedSums
+from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS
 from sharding.plan.partition import trained_parameters
-from sharding.plan.steering import Steering
 
 if TYPE_CHECKING:
     from actors.shards.direct.rank import DirectRank
     from sharding.engine.engine import StageEngine
     from sharding.engine.exported_part import ExportedPart
-Array = npt.NDArray[Any]
-Arrays = tuple[Array, ...]
-Key = tuple[int, int]
-"""(step, index) of a microbatch."""
 HASH_AT_ONCE = 1 << 21
 """Stages with fewer trained parameters are hashed with the update: that takes less time than another operation."""
-
-
-class AccumulatingEngine(Protocol):
-    """The part of a `ShardEngine` that `KeptGradients` needs."""
-
-    @property
-    def counted(self) -> Collection[tuple[int, int]]:
-        """Microbatches whose gradient is accumulated."""
-
-    def keep_gradient(self) -> float:
-        """Return the sum of the squares of this rank's part of the flat gradient, which stays on the device."""
-
-    def export_gradient(self, out: Float32 | None = None) -> Float32:
-        """Return a copy of that part; in `out`, if there is one."""
-
-
-class KeptGradients:
-    """Gradients that stay in the shard of a stage's only replica; a `KeptGradient` stands for each.
-
-    All ranks must make the same calls.
-
-    A decision may name one that was reported before the step's work was discarded or continued. So they are kept until
-    an update: the newest one on the device, and earlier ones, which are rare, in the machine's memory.
-    """
-
-    def __init__(self, engine: AccumulatingEngine) -> None:
-        self._engine = engine
-        self._newest: tuple[ExportGradient, KeptGradient] | None = None
-        """Request and answer, while another such request would have the same values."""
-        self._copies: dict[int, Float32] = {}
-
-    def keep(self, request: ExportGradient, export: Callable[[], Float32] | None = None) -> KeptGradient:
-        """Answer a request. `export` returns its values, unless they are the accumulated gradient."""
-        if self._newest is not None and self._newest[0] == dataclasses.replace(request, number=self._newest[0].number):
-            return self._newest[1]
-        self.detach()
-        squares = _sum_of_squares(self._copy(request.number, export())) if export else self._engine.keep_gradient()
-        self._newest = request, KeptGradient(request.number, squares)
-        return self._newest[1]
-
-    def before_counting(self, key: tuple[int, int]) -> None:
-        """Call this before a microbatch is added to the gradient. A repeat changes nothing, so it needs no copy."""
-        if self._newest is not None and key not in self._engine.counted:
-            self.detach()
-
-    def detach(self) -> None:
-        """Copy the newest kept gradient to the host, because the accumulated gradient is about to change."""
-        newest = self._newest
-        self._newest = None
-        if newest is not None and newest[1].number not in self._copies:
-            self._copy(newest[1].number, self._engine.export_gradient())
-
-    def take(self, average: Float32 | KeptGradient) -> Float32 | None:
-        """Return the values of the decided average, None for those on the device, and forget all gradients."""
-        copies = self._copies
-        newest = self._newest
-        self._copies = {}
-        self._newest = None
-        if not isinstance(average, KeptGradient):
-            return average
-        if newest is not None and newest[1].number == average.number:
-            return copies.get(average.number)
-        return copies[average.number]
-
-    def _copy(self, number: int, values: Float32) -> Float32:
-        self._copies[number] = values
-        if len(self._copies) > MAX_AVERAGES:
-            del self._copies[next(iter(self._copies))]
-        return values
-
-
-class EngineLoss(Protocol):
-    """What the last stage computes from a training microbatch."""
-
-    @property
-    def loss(self) -> float:
-        """Mean over all positions, in nats. A negative label adds 0."""
-
-    @property
-    def gradient(self) -> Arrays | None:
-        """The gradient of the stage's input; None if that input is token ids."""
-
-
-class ShardEngine(Engine, Protocol):
-    """What a shard needs of `StageEngine`; the simulation's engine has it, too."""
-
-    steering: Steering
-
-    @property
-    def counted(self) -> Collection[Key]:
-        """Microbatches whose gradient is accumulated."""
-
-    def forward(self, key: Key, x: Arrays, keep: bool, labels_BT: Array | None = None) -> Arrays:
-        """Return the stage's output; `keep` stashes it for `backward`."""
-
-    def backward(self, key: Key, gradient: Arrays, *, count: bool = True) -> Arrays | None:
-        """Take the output's gradient; return the input's. Without `count`, nothing is accumulated."""
-
-    def finish_weight_gradients(self, key: Key) -> None:
-        """Accumulate what `backward` and `loss` have left out, so that they return earlier."""
-
-    def loss(
-        self,
-        key: Key,
-        x: Arrays,
-        labels_BT: Array,
-        weight: float,
-        *,
-        count: bool = True,
-        columns_BTW: Array | None = None,
-    ) -> EngineLoss:
-        """Last stage: forward and backward of `weight` times the mean loss."""
-
-    def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0, columns_BTW: Array | None = None) -> float:
-        """Last stage: return the mean loss of validation microbatch `index`."""
-
-    def export_gradient(self, out: Array | None = None) -> Array:
-        """Return a copy of this rank's part of the flat gradient; in `out`, if there is one."""
-
-    def keep_gradient(self) -> float:
-        """Return the sum of the squares of that part, which stays on the device."""
-
-    def discard(self) -> None:
-        """Forget stashes and accumulated gradients."""
-
-    def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
-        """Update the parameters; without an average, by the gradient of `keep_gradient`."""
-
-    def parameter_hash(self) -> str:
-        """Return the hash of all parameters. Another thread may compute microbatches meanwhile."""
-
-    def state_inventory(self) -> tuple[Any, ...]:
-        """What `named_state` yields, without values."""
-
-    def named_state(self, names: Collection[str] | None = None) -> Iterator[tuple[Any, Any]]:
-        """Yield the state's tensors one at a time."""
-
-    def load_named_state(self, tensors: Iterable[tuple[Any, Any]] | None) -> None:
-        """Take over a state by name."""
-
-    def load_initial_state(self) -> None:
-        """Return to the state with which the engine was built."""
-
-
-class CalibratingEngine(Protocol):
-    """What a shard also needs of its engine in a run that calibrates its codec."""
-
-    def export_calibration(self, out: Array | None = None) -> Array:
-        """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
-
-
-class PairEngine(Protocol):
-    """What a shard also needs of its engine for preference tuning."""
-
-    @property
-    def tally(self) -> PairTally:
-        """The margins of the last loss."""
-
-    def evaluate(self, key: Key, x: Arrays, labels_BT: Array) -> float:
-        """Last stage: return the loss of a validation microbatch."""
-
-    def score(self, key: Key, x: Arrays, labels_BT: Array) -> Arrays:
-        """Last stage: count a microbatch of a step that scores, and return the scores of its sequences."""
-
-    def count(self, key: Key) -> None:
-        """Other stages: count such a microbatch."""
-
-    def export_scores(self, out: Array | None = None) -> Array:
-        """Return a copy of this rank's part of the vector that takes the place of the flat gradient."""
-
-
-class RoundEngine(Protocol):
-    """What a shard also needs of its engine in a run with local steps, as in DiLoCo."""
-
-    def inner_step(self, step: int) -> float | None:
-        """Update this replica's weights with what it has counted since the last inner step."""
-
-    def forget_moments(self) -> None:
-        """Let the inner optimizer begin anew."""
-
-    def drop_activations(self, step: int) -> None:
-        """Free the stashes of the microbatches up to this step."""
-
-    def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
-        """Return this rank's part of the weights' change in the round, times this replica's share of it; a copy."""
-
-    def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
-        """Take the outer step from the weights with which the round began."""
-
-
-class BalancingEngine(Protocol):
-    """What a shard also needs of its engine for a mixture whose routers have a balancing bias."""
-
-    def move_biases(self, signs: LoadSigns, steps: int) -> None:
-        """Move the biases against the loads of the commit that was just applied."""
-
-
-class EvaluatingEngine(Protocol):
-    """What a shard also needs of an engine that validates with other weights than it trains."""
-
-    def evaluating(self) -> AbstractContextManager[None]:
-        """Compute with those meanwhile."""
 
 
 def _saves_from_one_card(spec: ParticipantSpec, engine: ShardEngine) -> bool:
@@ -315,11 +102,9 @@ class Shard:
         self._checks = spec.consensus.check_share > 0
         if self._checks:
             self._twin.measures = True
-        self._cheater: Cheater | None = None
+        self._wrong_work = WrongWork()
         self._has_stepped = False
         """Whether the weights have left those of the last commit."""
-        self._glitch: Glitch | None = None
-        """Like the cheater, it exists only once such a fault has been injected."""
         self._guard = engine.guard
         self._has_bad_step = False
         """Whether an inner step since the last commit has met a gradient that is not finite."""
@@ -373,14 +158,12 @@ class Shard:
             self._guard.test_input(lambda: are_finite(tensors))
         if job.kind in COUNTED and job.counts:
             self._kept.before_counting((job.step, job.index))
-        cheating = self._cheater.during_pass(has_stepped=self._has_stepped) if self._cheater else nullcontext()
-        glitching = self._glitch.during_pass() if self._glitch else nullcontext()
-        with cheating, glitching, self._weights_for(job):
+        with self._wrong_work.during_pass(has_stepped=self._has_stepped), self._weights_for(job):
             outputs, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
         if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
             self._engine.finish_weight_gradients((job.step, job.index))
-        if job.kind in (JobKind.LOSS, JobKind.EVALUATE) and self._glitch and self._glitch.strikes():
-            loss = math.nan
+        if job.kind in (JobKind.LOSS, JobKind.EVALUATE):
+            loss = self._wrong_work.reported_loss(loss)
         return outputs, loss
 
     def _weights_for(self, job: Job) -> AbstractContextManager[None]:
@@ -484,12 +267,10 @@ class Shard:
                     return recompute(self._twin, spec, self._rank, operation, self._direct)
                 case effects.Steer(changes):
                     self._steering = engine.steering = self._steering.after(changes)
-                case effects.Cheat(Lie.NAN):
-                    self._glitch = Glitch(self._twin)
                 case effects.Cheat(lie):
-                    self._cheater = Cheater(self._twin, Lie(lie))
+                    self._wrong_work = self._wrong_work.with_lie(self._twin, Lie(lie))
                     if self._direct is not None:
-                        self._direct.gradient_factor = self._cheater.gradient_factor
+                        self._direct.gradient_factor = self._wrong_work.gradient_factor
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
                 case effects.ApplyUpdate(step):
@@ -548,12 +329,9 @@ class Shard:
         return (export or engine.export_gradient)(out)
 
     def _take_exported(self) -> ExportedPart | None:
-        """Return the device's copy of the last export, if the engine has one.
-
-        With an injected cheat it is not used, because the cheat changes only the host's copy.
-        """
+        """Return the device's copy of the last export, if the engine has one that can be used."""
         exported = self._engine.take_exported()
-        return exported if self._cheater is None else None
+        return None if self._wrong_work.changes_exports else exported
 
     def _rounded(
         self, exported: ExportedPart | None, rounding: effects.PartRounding | None, room: Array | None
@@ -567,13 +345,12 @@ class Shard:
 
     def _squares(self, part: Array, exported: ExportedPart | None = None) -> float:
         """Return the sum of the squares of an exported part as it leaves; see `GradientExported.squares`."""
-        if self._cheater is not None:
-            self._cheater.exported(part)
+        self._wrong_work.exported(part)
         if exported is not None:
             squares = exported.sum_of_squares()
             return squares if self._checks or not math.isfinite(squares) else 0.0
         if self._checks:
-            return _sum_of_squares(part)
+            return sum_of_squares(part)
         return 0.0 if are_finite([part]) else math.nan
 
     def _apply(self, update: effects.ApplyUpdate) -> None:

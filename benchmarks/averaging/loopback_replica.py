@@ -12,7 +12,7 @@ from threading import Barrier
 
 import numpy as np
 
-from actors.faults.inject import FaultHook
+from actors.faults.hook import FaultHook
 from actors.faults.trigger import phases_of
 from actors.interface.fault_schedule import StepPhase
 from actors.interface.spec import ParticipantSpec

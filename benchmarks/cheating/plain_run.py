@@ -9,7 +9,8 @@ from dataclasses import replace
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.shard import Arrays, Shard
+from actors.shards.engine_interface import Arrays
+from actors.shards.shard import Shard
 from actors.steps.rounds.commit_proposal import clip_factor
 from actors.steps.shared import effects, events
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose

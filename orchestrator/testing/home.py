@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from actors.faults.inject import FaultHook, FaultVictim
-from actors.faults.lies import Liar
+from actors.faults.hook import FaultHook, FaultVictim, Lies
 from actors.interface.clock import Clock
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.receiver import Receiver
@@ -83,9 +82,9 @@ class Home:
     """Whether an effect is not carried out, such as a message that gets lost."""
     changes: Callable[[effects.Effect], effects.Effect] = lambda effect: effect
     """Returns what is carried out in place of an effect."""
-    liar: Liar | None = None
+    liar: Lies | None = None
     """Tells the scheduled lies of its current process."""
-    bug: Liar | None = None
+    bug: Lies | None = None
     """Changes the messages of all its processes. Whatever that costs this machine breaks no invariant."""
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from actors.faults.lies import Liar
+from actors.faults.hook import new_liar
 from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import LEADER, Fault, Lie, StepPhase
 from actors.run_events.faults import FaultInjected
@@ -46,7 +46,7 @@ def begin(world: VirtualWorld, fault: WorldFault) -> None:
             if who[0].up and who[0].runtime is not None:
                 who[0].inside(who[0].runtime.shards.execute, effects.Cheat(Lie.NAN))
         case "lie" if fault.lie is not None:
-            who[0].liar = who[0].liar or Liar()
+            who[0].liar = who[0].liar or new_liar()
             who[0].liar.begin(fault.lie)
         case _:
             raise ValueError(f"there is no fault {fault.kind!r} in this world")

@@ -2,7 +2,7 @@
 
 A sender whose tensors have an unusual size or direction has its work checked.
 
-The wrong work that tests these checks is injected here, too; `actors.shards.cheats` decides what it is.
+The wrong work that tests these checks is injected here, too; `actors/lies/` decides what it is.
 
 Legend: B batch, T tokens, D channels at a boundary, K those of them that travel.
 """

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tessera
-from actors.shards.cheats import Cheater
+from actors.lies.cheats import Cheater
 from orchestrator.cli.main import main
 from tests.integration.tuning import write_base
 

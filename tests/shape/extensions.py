@@ -6,6 +6,7 @@ EXTENSIONS = (
     "actors.club",
     "actors.discovery",
     "actors.inference",
+    "actors.lies",
     "actors.nat",
     "actors.open_run",
     "actors.rounding",

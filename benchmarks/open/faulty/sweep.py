@@ -25,7 +25,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
-from actors.faults.lies import Liar
+from actors.lies.liar import Liar
 from actors.steps.shared.effects import Effect, Send
 from actors.steps.shared.step_state import StepContext
 from benchmarks.open.faulty.outcome import Outcome, Verdict

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from actors.faults.lies import Liar
+from actors.lies.liar import Liar
 from actors.steps.checks.messages import CheckOrder
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import PartFinding, TwinFinding

@@ -11,7 +11,7 @@ from enum import Enum, StrEnum
 from itertools import product
 from typing import Any, TypeVar
 
-from actors.faults.lies import not_a_number
+from actors.lies.liar import not_a_number
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Accept, Accepted, Endorsed, Prepare, Promise

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.shard import Arrays, Key
+from actors.shards.engine_interface import Arrays, Key
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
 from tests.worlds.runtime.numpy_model import Array, Values, forward, preference_loss, sequence_scores
 

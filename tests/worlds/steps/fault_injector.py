@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import Fault, Lie, StepPhase
+from actors.lies.liar import Liar
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.shared import events

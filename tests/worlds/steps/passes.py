@@ -11,7 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 from actors.interface.fault_schedule import Lie
-from actors.shards.cheats import Cheater
+from actors.lies.cheats import Cheater
 from actors.steps.shared.arrays import PROJECTIONS, Float32
 from actors.steps.shared.effects import Recompute
 from actors.steps.shared.events import Recomputed

@@ -1,0 +1,59 @@
+"""Where faults reach a participant, whether they are real or simulated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from actors.interface.fault_schedule import Lie
+from actors.steps.shared import effects
+from actors.steps.shared.step_state import StepContext
+from sharding.extensions import Hook
+
+
+class FaultVictim(Protocol):
+    """What can be injected into a participant from inside."""
+
+    def shard_processes(self) -> list[int]:
+        """Return the process ids of its shards."""
+
+    def slow_down(self, factor: float, seconds: float) -> None:
+        """Make the jobs of the participant's shards take `factor` times as long, for `seconds`."""
+
+    def cut_off(self, keep: Callable[[str, int, int], bool] | None, *, both: bool) -> None:
+        """Cut its links to all but those whose (name, stage, replica) are kept; None heals."""
+
+
+class FaultHook:
+    """What `StepDriver` calls, so that faults can happen at a chosen moment of a step. By default, none does."""
+
+    def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
+        """The participant is about to carry out an effect."""
+
+    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
+        """Return what is carried out instead of an effect."""
+        return (effect,)
+
+    def in_step(self, step: int, *, leads: bool) -> None:
+        """The participant works in this step."""
+
+    def close(self) -> None:
+        """No fault happens from now on."""
+
+
+class Lies(Protocol):
+    """The lies of one participant."""
+
+    def begin(self, lie: Lie) -> None:
+        """Lie during the step under way."""
+
+    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
+        """Return what is carried out instead of an effect."""
+
+
+_NEW_LIAR: Hook[Callable[[], Lies]] = Hook("actors", "fault_hooks", "new_liar")
+
+
+def new_liar() -> Lies:
+    """Return what tells the lies of one participant. Raises MissingExtensionError."""
+    return _NEW_LIAR.require("The fault lie")()
