@@ -16,7 +16,16 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import upload_meter
-from actors.shards.engine_interface import Array, Arrays, CalibratingEngine, PairEngine, ShardEngine
+from actors.shards.engine_interface import (
+    Array,
+    Arrays,
+    BalancingEngine,
+    CalibratingEngine,
+    EvaluatingEngine,
+    PairEngine,
+    RoundEngine,
+    ShardEngine,
+)
 from actors.shards.extension import PARAMETER, ReadParameters
 from actors.shards.kept_gradients import KeptGradients
 from actors.shards.operations import UPDATES, Answer, Operation, SnapshotFailed

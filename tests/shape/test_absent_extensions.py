@@ -42,6 +42,7 @@ tessera.testing.simulate({{
 print(*sys.modules)
 """
 UNUSED_BY_A_PLAIN_TRAINING = (
+    "actors.lies",
     "actors.rounding",
     "actors.sealing",
     "checkpoint.sealing",
