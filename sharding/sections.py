@@ -5,17 +5,13 @@ So a new setting needs only its field, and the code that reads it.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from dataclasses import dataclass, field, fields, replace
-from typing import Any, TypeVar
+from dataclasses import dataclass, field, fields
+from typing import Any
 
 from sharding.config import INT8, AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.parts import UsedPart, is_custom
 from sharding.train_config import TrainConfig
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,44 +45,4 @@ class Sections:
     @classmethod
     def taken_from(cls, source: object, **changed: Any) -> dict[str, Any]:
         """Return the sections of this class as `source` has them, for the constructor of a subclass."""
-        return {one.name: getattr(source, one.name) for one in fields(cls)} | changed
-
-
-class Alias[T]:
-    """A short name of a setting, as in `seed = Alias[int]("train.seed")`."""
-
-    def __init__(self, key: str) -> None:
-        self.section, self.setting = key.split(".")
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, instance: object, owner: type) -> T:
-        value: T = getattr(getattr(instance, self.section), self.setting)
-        vars(instance)[self._name] = value  # later reads are as fast as those of a field
-        return value
-
-
-def accepts_aliases(positional: str) -> Callable[[type[T]], type[T]]:
-    """Let the constructor of a dataclass, and so `replace`, take its aliases, and these arguments by position."""
-    order = positional.split()
-
-    def decorate(cls: type[T]) -> type[T]:
-        aliases = {name: one for name, one in vars(cls).items() if isinstance(one, Alias)}
-        init: Callable[..., None] = cls.__init__
-
-        @functools.wraps(init)
-        def with_aliases(self: T, *values: Any, **given: Any) -> None:
-            if len(values) > len(order):
-                raise TypeError(f"{cls.__name__} takes at most {len(order)} positional arguments")
-            given = dict(**dict(zip(order, values, strict=False)), **given)
-            init(self, **{name: value for name, value in given.items() if name not in aliases})
-            for name in given.keys() & aliases.keys():
-                section = aliases[name].section
-                setting = aliases[name].setting
-                vars(self)[section] = replace(getattr(self, section), **{setting: given[name]})
-
-        cls.__init__ = with_aliases  # type: ignore[assignment]
-        return cls
-
-    return decorate
+        return {section.name: getattr(source, section.name) for section in fields(cls)} | changed

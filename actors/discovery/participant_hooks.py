@@ -16,12 +16,12 @@ def announcements(
 ) -> list[Coroutine[Any, Any, None]]:
     """Return the tasks for `mesh.lan_discovery` and `mesh.rendezvous`. They run until they are cancelled."""
     tasks: list[Coroutine[Any, Any, None]] = []
-    if spec.lan_discovery:
+    if spec.mesh.lan_discovery:
         from actors.discovery.lan import keep_announced
 
         tasks.append(keep_announced(spec.run_id, *lan_address, gossip, report))
-    if spec.rendezvous:
+    if spec.mesh.rendezvous:
         from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 
-        tasks.append(keep_rendezvous(Rendezvous(spec.rendezvous, spec.run_id), gossip, spec.name, report))
+        tasks.append(keep_rendezvous(Rendezvous(spec.mesh.rendezvous, spec.run_id), gossip, spec.name, report))
     return tasks

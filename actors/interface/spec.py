@@ -38,7 +38,7 @@ from sharding.plan.layer_shares import LayerShares
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
 from sharding.plan.steering import MODEL_SHARE, History, Steering
-from sharding.sections import Alias, Sections, accepts_aliases
+from sharding.sections import Sections
 
 NAMESPACE = "tessera"
 """Ray namespace of all actors."""
@@ -92,12 +92,6 @@ class DirectAccess:
     peer_id: str
 
 
-@accepts_aliases(
-    "run_id name replica stage model optimizer layout train emulate profile folder config_hash fingerprint tokens "
-    "local codec address sink relay_mbps relay_gb_per_day preemption_notice preemption_url rendezvous lan_discovery "
-    "trusted_decision limits spare consensus checkpoint config_text needs faults faults_folder places "
-    "shareable_config_text averaging"
-)
 @dataclass(frozen=True, kw_only=True)
 class ParticipantSpec(ParticipantSections):
     """One participant of a run."""
@@ -152,14 +146,10 @@ class ParticipantSpec(ParticipantSections):
     direct: DirectAccess | None = None
     """Set by its process, if its shards have direct links."""
 
-    profile = Alias[str]("mesh.profile")
-    relay_mbps = Alias[float]("mesh.relay_mbps")
-    relay_gb_per_day = Alias[float]("mesh.relay_gb_per_day")
-    preemption_notice = Alias[str]("mesh.preemption_notice")
-    preemption_url = Alias[str]("mesh.preemption_url")
-    rendezvous = Alias[str]("mesh.rendezvous")
-    lan_discovery = Alias[bool]("mesh.lan_discovery")
-    trusted_decision = Alias[str]("mesh.trusted_decision")
+    @property
+    def profile(self) -> str:
+        """The network, from `mesh.profile`."""
+        return self.mesh.profile
 
     @property
     def listed_founders(self) -> list[tuple[str, str, int]]:
@@ -308,8 +298,8 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         wished_stage=spec.mesh.stage,
         config_hash=spec.config_hash,
         run_id=spec.run_id,
-        trusted_decision=spec.trusted_decision,
-        min_timeout_s=MIN_TIMEOUT_S[spec.profile],
+        trusted_decision=spec.mesh.trusted_decision,
+        min_timeout_s=MIN_TIMEOUT_S[spec.mesh.profile],
         shares=tuple(share(spec.model, stage) for stage in stages),
         layer_shares=LayerShares.of(spec.model, spec.layout),
         held_before=spec.held_before,

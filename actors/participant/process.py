@@ -207,7 +207,7 @@ class ParticipantProcess:
             spec.run_id,
             build_registry(spec),
             receiver,
-            PROFILES[spec.profile],
+            PROFILES[spec.mesh.profile],
             shape if shaped else None,
             max_payload=largest_payload(spec),
             max_kept=most_kept(spec),
@@ -215,7 +215,7 @@ class ParticipantProcess:
         )
         transport.new_activation = SharedTensors().new
         node_host = ray.util.get_node_ip_address()
-        is_open = spec.address.expects_other_machines or spec.lan_discovery or spec.rendezvous
+        is_open = spec.address.expects_other_machines or spec.mesh.lan_discovery or spec.mesh.rendezvous
         if is_open and is_loopback(node_host):  # a Ray cluster that was started for this run
             node_host = lan_host() or node_host
         host = node_host if spec.address.host == AUTO else spec.address.host
@@ -228,7 +228,7 @@ class ParticipantProcess:
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
-        transport.relayed.limit(self._relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
+        transport.relayed.limit(self._relay_mbps * 125e3, spec.mesh.relay_gb_per_day * 1e9)
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         for listening in _LISTENING.all():
             listening(spec, transport, lambda: self._runtime.protocol if self._runtime is not None else None)
@@ -338,7 +338,7 @@ class ParticipantProcess:
         self._tasks.append(asyncio.create_task(keep_claim(self._spec, lambda: self._renews_claim(runtime))))
         if self._waits_for_ticket:
             self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
-        if self._spec.preemption_notice != "none":
+        if self._spec.mesh.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
         shows_traffic = any(shows(spec) for shows in _SHOWS_TRAFFIC.all())
         allowance = Allowance(spec.limits, self._folder.path.parent, always_counts=shows_traffic)
@@ -398,8 +398,8 @@ class ParticipantProcess:
             await asyncio.sleep(self.processors.interval_s)
 
     async def _leave_on_notice(self) -> None:
-        await PreemptionNotice(self._spec.preemption_notice, self._spec.preemption_url).wait()
-        cloud = self._spec.preemption_notice
+        await PreemptionNotice(self._spec.mesh.preemption_notice, self._spec.mesh.preemption_url).wait()
+        cloud = self._spec.mesh.preemption_notice
         self.warn(f"{cloud} takes this spot instance back", CLOUDS[cloud].notice_s - POLL_INTERVAL_S)
 
     def _sent_bytes(self) -> int:

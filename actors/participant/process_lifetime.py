@@ -36,7 +36,7 @@ class ProcessLifetime:
         if now - max(runtime.lease_until, self._began_at) > MAX_WITHOUT_LEASE_S:
             return True
         ended_at = runtime.log.ended_at
-        patience_s = MAX_ALONE_AT_HOME_S if runtime.spec.trusted_decision else MAX_ALONE_S
+        patience_s = MAX_ALONE_AT_HOME_S if runtime.spec.mesh.trusted_decision else MAX_ALONE_S
         if runtime.spec.site.is_awaited:
             patience_s = MAX_QUEUE_S
         return now - self._alone_since > patience_s or (ended_at is not None and now - ended_at > LINGER_S)

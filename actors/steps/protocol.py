@@ -390,14 +390,14 @@ def _begin(
     now: float,
 ) -> StepContext:
     """Return the state that a process begins with: from disk, or view 0, or empty."""
-    founders = with_founding_committee(CommittedView.first(members), setup.liars)
+    founders = with_founding_committee(CommittedView.first(members), setup.consensus.liars)
     first = Decision(
         0,
         0,
         founders.members,
         setup.first_commit,
         assignments=first_assignments(members),
-        liars=setup.liars,
+        liars=setup.consensus.liars,
         committee=founders.committee,
         reserved=setup.layout.reserved,
     )

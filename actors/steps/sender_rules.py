@@ -47,7 +47,7 @@ def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
 def indices_error(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
     """Return which of these microbatches does not exist; empty if all do."""
     setup = context.setup
-    validations = setup.codec_steps.most_validations(setup.validation_microbatches)
+    validations = setup.codec_steps.most_validations(setup.train.validation_microbatches)
     count = setup.most_microbatches if purpose is Purpose.TRAIN else validations
     wrong = [index for index in indices if not 0 <= index < count]
     return f"there is no microbatch {wrong[0]}" if wrong else ""

@@ -133,7 +133,7 @@ async def _take_part(spec: ParticipantSpec, length: int, turns: Turns) -> None:
     identity = Identity.load_or_create(folder)
     log = EventLog(spec.name)
     receiver = Receiver(log.add)
-    profile = PROFILES[spec.profile]
+    profile = PROFILES[spec.mesh.profile]
     transport = TcpTransport(
         identity, spec.run_id, build_registry(), receiver, profile, max_kept=most_kept(spec), gossip=receiver.gossip
     )

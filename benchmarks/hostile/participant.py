@@ -50,7 +50,7 @@ async def take_part(folder: Path, name: str, stage: int) -> None:
     identity = Identity.load_or_create(folder)
     log = EventLog(name)
     receiver = Receiver(log.add)
-    profile = PROFILES[spec.profile]
+    profile = PROFILES[spec.mesh.profile]
     transport = TcpTransport(
         identity,
         spec.run_id,

@@ -100,7 +100,7 @@ def build_passes(
     local = placement.local
     device = placement.device
     dropout_rate = spec.model.lora_dropout
-    dropout = AdapterDropout(stage, dropout_rate, spec.seed, device) if dropout_rate else None
+    dropout = AdapterDropout(stage, dropout_rate, spec.train.seed, device) if dropout_rate else None
     rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.row_ranks)[local.place_of(spec.rank).rows]
     adapts_checkpointing = local.activation_checkpointing == "auto" and accelerator(device).has_streams
     passes = StagePasses(

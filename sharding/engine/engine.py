@@ -135,7 +135,7 @@ class StageEngine(Engine):
         self._ranks = placement.ranks
 
         # The weights and the optimizer's state take their memory first.
-        initial_values = InitialValues(spec.model, spec.seed)
+        initial_values = InitialValues(spec.model, spec.train.seed)
         stage = build_slice(spec, placement, initial_values)
         self.frozen_layers = stage.frozen_layers
         """The layers whose weights are no parameters. Generation shares these weights."""
@@ -643,7 +643,7 @@ class StageEngine(Engine):
     def load_initial_state(self) -> None:
         """Return to the state with which the engine was built. A collective call. Raises PretrainedError."""
         spec = self.spec
-        tensors = initial_state(self.state_inventory(), InitialValues(spec.model, spec.seed))
+        tensors = initial_state(self.state_inventory(), InitialValues(spec.model, spec.train.seed))
         self.load_named_state(tensors if spec.rank == 0 else None)
 
     def state_holdings(self) -> Iterator[tuple[StateSlice, Holding]]:

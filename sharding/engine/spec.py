@@ -8,13 +8,10 @@ from sharding.config import DENSE, CodecConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.memory import MemoryEstimate
 from sharding.plan.partition import StageSpec
-from sharding.sections import Alias, Sections, accepts_aliases
+from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
 
-@accepts_aliases(
-    "model stage optimizer seed total_steps local rank rendezvous codec codec_steps averaging num_microbatches"
-)
 @dataclass(frozen=True, kw_only=True)
 class EngineSpec(Sections):
     """The settings of one shard."""
@@ -48,7 +45,3 @@ class EngineSpec(Sections):
     """Whether NCCL also connects it to other nodes, so that the user's settings for their network apply."""
     taken_kernels: tuple[str, ...] = ()
     """Files with what other participants have compiled; see `sharding.model.kernel_cache`."""
-
-    seed = Alias[int]("train.seed")
-    total_steps = Alias[int]("train.steps")
-    num_microbatches = Alias[int]("train.num_microbatches")

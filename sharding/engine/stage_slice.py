@@ -48,7 +48,7 @@ def build_slice(spec: EngineSpec, placement: Placement, initial_values: InitialV
     stage = build_stage(
         replace(spec.model, dtype=placement.compute_type),
         spec.stage,
-        spec.seed,
+        spec.train.seed,
         placement.device,
         ranks.tensor,
         initial_values if needs_values else zero_values,

@@ -85,7 +85,7 @@ class CommitCopies:
         spec = engine.spec
         matrices = {name: layer.frozen for name, layer in engine.frozen_layers.items() if layer.frozen is not None}
         if engine.ranks.expert.size > 1:
-            values = InitialValues(spec.model, spec.seed)
+            values = InitialValues(spec.model, spec.train.seed)
             stage = build_stage(self._computed, spec.stage, 0, "meta", self._group)
             for name, layer in layers_to_freeze(stage, spec.model, engine.device).items():
                 if matrices[name].shape != layer.weight_slice.sizes:
@@ -98,7 +98,7 @@ class CommitCopies:
             self._computed, spec.stage, self._group, self._engine.device, self._frozen, self._matrices
         )
         if spec.model.lora_rank and self._frozen is None:  # from their files, as ZeRO 3 has them in pieces
-            weights.load_frozen(InitialValues(spec.model, spec.seed))
+            weights.load_frozen(InitialValues(spec.model, spec.train.seed))
             self._frozen = weights
         return weights
 

@@ -75,7 +75,7 @@ class ServingEngine(Engine):
             spec.rank, LocalConfig(tensor_parallel=local.tensor_parallel, tensor_shares=local.tensor_shares)
         ).tensor
         computed = replace(model, dtype=compute_type)
-        values = InitialValues(model, spec.seed)
+        values = InitialValues(model, spec.train.seed)
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)
         matrices = {name: load_frozen(name, one, computed, self.device, values) for name, one in layers.items()}
         self._weights = weights_class(spec.model)(computed, spec.stage, group, self.device, matrices=matrices)

@@ -48,6 +48,6 @@ def gather_rows(values_RN: Tensor, rank: int, group: dist.ProcessGroup | None) -
 
 
 def _by_either_name(name: str, former_name: str) -> Callable[..., object]:
-    """Return a call that torch has renamed. Its former name warns."""
+    """Return a call that torch 2.13 has renamed. Older versions lack the new name, and 2.13 warns about the former."""
     call: Callable[..., object] = getattr(dist, name, None) or getattr(dist, former_name)
     return call

@@ -80,13 +80,12 @@ def _paths(given: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
             yield from _paths(value, f"{prefix}{name}.")
 
 
-def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dict[str, Any]:
+def deepspeed_config(local: LocalConfig, dtype: str) -> dict[str, Any]:
     """Return the config that `deepspeed.initialize` takes.
 
     Args:
         local: the devices of the participant.
         dtype: that the shard computes with, fp32 or bf16.
-        parameters: not used.
     """
     zero: dict[str, Any] = {"stage": local.zero_stage_with(dtype), "reduce_bucket_size": BUCKET_SIZE}
     if local.zero_stage == 3:
@@ -153,7 +152,7 @@ def check_values(local: LocalConfig, key: str) -> None:
     from deepspeed.runtime.config import DeepSpeedConfig
     from pydantic import ValidationError
 
-    config = _Watched(deepspeed_config(local, "fp32", 1))
+    config = _Watched(deepspeed_config(local, "fp32"))
     try:
         DeepSpeedConfig(config)
     except ValidationError as error:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from actors.interface.config import MeshConfig
 from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.participant.process import ParticipantProcess
 from actors.steps.shared.setup import StepSetup
@@ -27,7 +28,7 @@ from tests.integration.test_participant_process import quick  # noqa: F401
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 
 STAGES, REPLICAS = map(int, os.environ.get("TESSERA_MESH", "4x2").split("x"))
-BASE = replace(base_spec(STAGES, REPLICAS, steps=100_000), profile="wan")
+BASE = replace(base_spec(STAGES, REPLICAS, steps=100_000), mesh=MeshConfig(profile="wan"))
 
 
 async def until(holds: Callable[[], object]) -> None:

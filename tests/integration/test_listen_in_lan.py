@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from actors.interface.config import MeshConfig
 from actors.interface.listen_address import ListenAddress
 from actors.participant import process
 from actors.participant.process import ParticipantProcess
@@ -25,7 +26,7 @@ from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 pytestmark = pytest.mark.usefixtures("quick")
 LAN = "127.0.0.2"
 """Stands for the machine's address, so that the tests need no network."""
-BASE = replace(base_spec(2, 1, steps=100_000), profile="wan")
+BASE = replace(base_spec(2, 1, steps=100_000), mesh=MeshConfig(profile="wan"))
 SPEC = replace(BASE, tokens=lambda: CountingTokens(BASE))
 
 

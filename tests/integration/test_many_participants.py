@@ -54,7 +54,12 @@ def links(process):
 )
 def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, replicas, tmp_path):
     base = base_spec(stages, replicas, steps=STEPS, num_microbatches=2 * replicas, local_snapshot_interval=0)
-    base = replace(base, profile="wan", address=ListenAddress("127.0.0.1"), tokens=lambda: CountingTokens(base))
+    base = replace(
+        base,
+        mesh=replace(base.mesh, profile="wan"),
+        address=ListenAddress("127.0.0.1"),
+        tokens=lambda: CountingTokens(base),
+    )
     base = replace(base, layout=replace(base.layout, rebalance=False))
     owner, processes, most = Owner.create(tmp_path / "owner"), {}, {}
 

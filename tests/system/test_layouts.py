@@ -16,6 +16,7 @@ from checkpoint.catalog import newest_good
 from checkpoint.format.part_index import PartIndex
 from checkpoint.load import load_index
 from checkpoint.storage.store import Store
+from sharding.train_config import TrainConfig
 from tests.effort import by_effort
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
@@ -151,7 +152,14 @@ def holders(store: Path, run: Path) -> list[set[str]]:
     ]
     found = []
     for stage in partition(config.model, 4):
-        engine = StageEngine(EngineSpec(config.model, stage, config.optimizer, 0, 1))
+        engine = StageEngine(
+            EngineSpec(
+                model=config.model,
+                stage=stage,
+                optimizer=config.optimizer,
+                train=TrainConfig(seed=0, steps=1, num_microbatches=1),
+            )
+        )
         names = {one.name for one in engine.state_inventory()}
         found.append(
             {

@@ -49,9 +49,6 @@ class KeysSigned(AccountingMessage):
 class VocabularyWanted(AccountingMessage):
     """The sender has a gateway, and asks for an offer of the receiver's packed tokenizer."""
 
-    offset: int = 0
-    """An offset that is not used."""
-
 
 @dataclass(frozen=True)
 class VocabularyOffer(AccountingMessage):

@@ -41,7 +41,7 @@ def start_links(
     if engine.device not in ("cpu", "cuda"):
         raise OSError(f"torch cannot send from the device {engine.device}")
     prepare_updates(engine.device, engine.gradient_length)
-    timeout_s = TRANSFER_TIMEOUTS * MIN_TIMEOUT_S[spec.profile]
+    timeout_s = TRANSFER_TIMEOUTS * MIN_TIMEOUT_S[spec.mesh.profile]
     access = spec.direct
     settings = RankSettings(access.host, endpoint.secret, access.peer_id, engine.device, timeout_s, gloo_interfaces)
     return DirectRank(spec, rank, engine, RankLinks(settings), endpoint.id)

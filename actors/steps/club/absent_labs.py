@@ -40,14 +40,14 @@ class ReturningLabs(ReturningStages):
         # The rollback is not due yet, or not possible. The jobs are told at once whom it will wait for.
         by_snapshots = snapshot_rollback(context, member_reports, admission_queue, missing)
         target = by_snapshots.step if isinstance(by_snapshots, Decision) else -1
-        if context.setup.on_stage_lost is LostStagePolicy.ROLLBACK:
+        if context.setup.train.on_stage_lost is LostStagePolicy.ROLLBACK:
             target = max(target, context.saved.newest_checkpoint[1])
         if disks := awaited_disks(context, reports, admission_queue, target):
             return self._waits(disks)
         joiners = [join for join in admission_queue.joiners.values() if join.stage in missing]
         is_back = any(context.step in (join.report.commit, *join.report.snapshots) for join in joiners)
         is_gone = target < 0 and not is_back and lost_stages(context, member_reports, missing)
-        if is_gone and context.setup.on_stage_lost in (LostStagePolicy.WAIT, LostStagePolicy.SPARE):
+        if is_gone and context.setup.train.on_stage_lost in (LostStagePolicy.WAIT, LostStagePolicy.SPARE):
             self._disks = {}
         return result
 

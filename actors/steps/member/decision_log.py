@@ -373,7 +373,7 @@ class DecisionCheck:
         ]
         # A driver's participants trust each other, and the newcomer to a lost stage may find only one of them.
         is_trusted = context.setup.is_supervised and not is_guest(context, peer)
-        nothing_at_stake = (context.setup.stages == 1 or is_trusted) and not context.setup.liars
+        nothing_at_stake = (context.setup.stages == 1 or is_trusted) and not context.setup.consensus.liars
         if nothing_at_stake or any(self._confirms(other, message) for other in others):
             self._heard.clear()
             if context.view.number < 0:

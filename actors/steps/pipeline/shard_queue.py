@@ -18,7 +18,7 @@ class ShardQueue:
 
     def __init__(self, context: StepContext) -> None:
         self._context = context
-        self._schedule = SCHEDULES[context.setup.schedule]
+        self._schedule = SCHEDULES[context.setup.train.schedule]
         self._waiting: list[tuple[int, int, Job]] = []
         """Urgency, number and job, as a heap."""
         self._weights: deque[Job] = deque()

@@ -53,7 +53,7 @@ class HoldingRecord(Part):
             able = (peer for peer in here if context.absence.guests_share_store or not is_guest(context, peer))
         else:
             able = (peer for peer in here if has_store(context, peer))
-        writers = islice(able, WRITERS + setup.liars)
+        writers = islice(able, WRITERS + setup.consensus.liars)
         if setup.checkpoint.keepers or context.me.peer_id in writers:
             self._is_due = False
             context.out.append(RecordHoldings(holdings_of(context.decision, context.setup.layers).entries))

@@ -177,7 +177,7 @@ class LocalSnapshots(Part):
 
     def _interval(self) -> int:
         """Return the steps between two snapshots; 0 for none."""
-        return self._context.custody.snapshot_interval(self._context.setup.snapshot_interval)
+        return self._context.custody.snapshot_interval(self._context.setup.train.local_snapshot_interval)
 
     def parameters_missing(self) -> None:
         """Restore them, if the shards can take them now."""

@@ -75,14 +75,14 @@ class LostStageWatch:
         if left > 0:
             context.timeouts.after(context.now, ("lost",), left, "")
             return NoRollback(why)
-        if setup.on_stage_lost is LostStagePolicy.STOP:
+        if setup.train.on_stage_lost is LostStagePolicy.STOP:
             stages = ", ".join(map(str, lost))
             context.fail(f"all replicas of stage {stages} are lost, and train.on_stage_lost=stop ends the run")
             return NoRollback(why)
         if returns_to_checkpoints(setup):
             listed = context.saved.listed_at >= self._since
             result = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
-            takes_snapshots = setup.on_stage_lost is not LostStagePolicy.ROLLBACK
+            takes_snapshots = setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK
             is_initial = isinstance(result, Decision) and not result.step and follows_cost(setup, CHECKPOINT_INTERVAL)
             if (context.recovery.relies_on_snapshots or takes_snapshots or is_initial) and isinstance(result, Decision):
                 # Founders that went off while they wrote their snapshots still have those of the round before.
@@ -206,7 +206,7 @@ class ReturningStages(LostStageWatch):
         """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
         context = self._context
         assigned = self._context.decision.assignments
-        if context.setup.on_stage_lost is LostStagePolicy.STOP:
+        if context.setup.train.on_stage_lost is LostStagePolicy.STOP:
             return super().apply_policy(missing, member_reports, admission_queue)
         reports = all_reports(member_reports, admission_queue)
         here = {peer: assigned[peer][-1] for peer in context.peers.reachable if peer in assigned}
@@ -235,7 +235,7 @@ class ReturningStages(LostStageWatch):
     def _is_best(self, rollback: Decision, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int]) -> bool:
         """Whether no checkpoint is later than these snapshots."""
         context = self._context
-        if context.setup.on_stage_lost is not LostStagePolicy.ROLLBACK:
+        if context.setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK:
             return True
         if (source := context.decision.resumed_from) is not None and source[1] == context.step:
             failures = (one.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for one in reports.reports.values())

@@ -62,7 +62,11 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     spares = set(context.decision.spares)
     members = [member for member in context.view.members if member.peer_id not in spares]
     quiet = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
-    if not (setup.rebalance and (quiet or setup.is_supervised)) or pending(context) or len(workers) < len(members):
+    if (
+        not (setup.layout.rebalance and (quiet or setup.is_supervised))
+        or pending(context)
+        or len(workers) < len(members)
+    ):
         return None
     members = [member for member in members if member.peer_id not in without_work]
     speeds: dict[int, dict[str, float]] = {stage: {} for stage in range(setup.stages)}
@@ -101,7 +105,7 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
     """
     setup = context.setup
     view = context.view
-    if not setup.rebalance or pending(context):
+    if not setup.layout.rebalance or pending(context):
         return None
     staying: dict[int, list[str]] = {stage: [] for stage in range(setup.stages)}
     for member in view.members:

@@ -36,7 +36,7 @@ RELOAD_BYTES_PER_S = 500e6
 
 def replaces_stages(context: StepContext) -> bool:
     """Whether this policy applies."""
-    return context.setup.is_supervised and context.setup.on_stage_lost is not LostStagePolicy.STOP
+    return context.setup.is_supervised and context.setup.train.on_stage_lost is not LostStagePolicy.STOP
 
 
 def awaited_until(context: StepContext, stage: int) -> float:
@@ -71,7 +71,7 @@ def surplus_replica(context: StepContext, reports: MemberReports, leaving: Colle
     Spares go first, then those of the largest stage. Nobody moves while the run would still lack a participant.
     """
     missing = reports.missing_stages()
-    if not (missing and context.setup.rebalance and context.view.number > 0):
+    if not (missing and context.setup.layout.rebalance and context.view.number > 0):
         return None
     empty = without_taker(context, lost_stages(context, reports, missing))
     staying = [

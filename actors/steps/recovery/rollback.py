@@ -221,7 +221,7 @@ def _initial_rollback(
     all its steps. In a full fine-tuning, other stages may have no participant that can read the pretrained weights.
     """
     setup = context.setup
-    interval = max(setup.checkpoint_interval, setup.snapshot_interval) if setup.checkpoint_interval else 0
+    interval = max(setup.checkpoint_interval, setup.train.local_snapshot_interval) if setup.checkpoint_interval else 0
     may_lack_both = context.step <= 2 * interval or follows_cost(setup, CHECKPOINT_INTERVAL)
     is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and may_lack_both
     if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
@@ -324,7 +324,7 @@ def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) 
 
 def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     setup = context.setup
-    since = context.step - (LIAR_INTERVALS * setup.snapshot_interval if context.view.tolerated else 0)
+    since = context.step - (LIAR_INTERVALS * setup.train.local_snapshot_interval if context.view.tolerated else 0)
     before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])
     common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
     if usable := [commit for commit in common if setup.first_commit <= commit < before]:

@@ -476,7 +476,7 @@ def _stages_to_restore(context: StepContext, member_reports: MemberReports) -> l
     empty = context.times.stage_lost_at
     if replaces_stages(context):  # there, the rollback itself admits the newcomers
         return []
-    if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
+    if not empty or setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
         return []
     if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:
         return []
@@ -492,7 +492,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     setup = context.setup
     view = context.view
     assigned = context.decision.assignments
-    if not (lost and setup.rebalance):
+    if not (lost and setup.layout.rebalance):
         return None
     coming = [peer for peer in pending(context) if context.custody.is_trusted_source(peer)]
     stays = context.peers.reachable.difference(leaving)

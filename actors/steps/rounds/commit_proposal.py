@@ -47,7 +47,7 @@ def clip_factor(norm: float, clip: float) -> float:
 
 def step_clip_factor(context: StepContext, norm: float) -> float:
     """Return the clip factor of the current step. Local steps are clipped one by one, and their average is not."""
-    return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.max_grad_norm)
+    return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.optimizer.max_grad_norm)
 
 
 def _load_signs(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> LoadSigns:

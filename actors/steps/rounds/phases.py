@@ -555,7 +555,11 @@ class BaseAveragePhase(Phase):
         slot = self._slot
         reports = self._slot.averaging.reports
         rollback = agreed_rollback(context, reports)
-        if rollback is None and context.setup.on_stage_lost is LostStagePolicy.STOP and not context.view.tolerated:
+        if (
+            rollback is None
+            and context.setup.train.on_stage_lost is LostStagePolicy.STOP
+            and not context.view.tolerated
+        ):
             context.fail(f"{outcome.error}, so the right ones are lost, and train.on_stage_lost=stop ends the run")
             return self.name
         context.notify(ParametersDisputed(context.step, outcome.error, rollback.step if rollback is not None else None))

@@ -61,7 +61,7 @@ class RoundPlanner(ABC):
     @property
     def validated(self) -> list[float]:
         """Losses of the validation microbatches, ordered by index."""
-        return self._losses()[: self._context.setup.validation_microbatches] if self._validates else []
+        return self._losses()[: self._context.setup.train.validation_microbatches] if self._validates else []
 
     @property
     def unannounced_losses(self) -> tuple[float, ...]:
@@ -83,11 +83,11 @@ class RoundPlanner(ABC):
         step = self._context.step
         steps = setup.codec_steps
         # A new schedule begins with the loss of the model that it starts from, for comparison with its last one.
-        if setup.validate_every and 0 < setup.optimizer.schedule_start == steps.updates_before(step):
+        if setup.train.validate_every and 0 < setup.optimizer.schedule_start == steps.updates_before(step):
             return not steps.prepares(step)
         if not self.round.is_local:
-            return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
-        return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)
+            return setup.codec_steps.validates(step, setup.train.validate_every, closing=self.closing)
+        return is_due(setup.train.validate_every, setup.codec_steps.updates_before(step), self.round.length)
 
     def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
         """Continue with what the newest plan says about the round.
@@ -117,7 +117,7 @@ class RoundPlanner(ABC):
         steps = self._context.setup.codec_steps
         if steps.checks(self._context.step):
             return 2 * steps.compared
-        return setup.validation_microbatches * self._validates
+        return setup.train.validation_microbatches * self._validates
 
 
 # The leader's view of a round of local steps (DiLoCo): which step it plans, when the round ends, whom it waits for.

@@ -285,7 +285,7 @@ class StageWorker(Part):
                 self._passed[index] = entry.message.route.credited
             self._pass_on(entry.message, event, loss)
         if (
-            is_newly_counted and SCHEDULES[self._context.setup.schedule].weights_apart
+            is_newly_counted and SCHEDULES[self._context.setup.train.schedule].weights_apart
         ):  # after the gradient of the input has left
             self.queue.add(JobKind.WEIGHTS, index, Purpose.TRAIN, ())
         if is_newly_counted and plan is not None:

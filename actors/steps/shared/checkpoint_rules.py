@@ -126,7 +126,9 @@ def may_become_best(context: StepContext, step: int) -> bool:
     setup = context.setup
     if not setup.train.tracks_best or setup.codec_steps.prepares(step):
         return False
-    return is_due(setup.validate_every, setup.codec_steps.updates_before(step), planned_length(setup, step, saves=True))
+    return is_due(
+        setup.train.validate_every, setup.codec_steps.updates_before(step), planned_length(setup, step, saves=True)
+    )
 
 
 def beats_kept(context: StepContext, loss: float | None) -> bool:
@@ -161,7 +163,7 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
         best = replace(best, kept_timeline=timeline, kept_commit=commit, kept_loss=loss)
     # Steps are counted instead of validations, so that those which a rollback or a resume repeats count once.
     waited = setup.codec_steps.updates_before(commit) - setup.codec_steps.updates_before(best.commit)
-    if 0 < setup.train.patience * setup.validate_every <= waited and next_commit < context.last_step:
+    if 0 < setup.train.patience * setup.train.validate_every <= waited and next_commit < context.last_step:
         best = replace(best, last_commit=next_commit)
     return best
 

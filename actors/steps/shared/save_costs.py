@@ -54,9 +54,11 @@ def skips_first_snapshot(setup: StepSetup) -> bool:
 
 def returns_to_checkpoints(setup: StepSetup) -> bool:
     """Whether a lost stage may be loaded from a checkpoint. A run never waits for snapshots that it has saved on."""
-    if setup.on_stage_lost in (LostStagePolicy.ROLLBACK, LostStagePolicy.STOP):
-        return setup.on_stage_lost is LostStagePolicy.ROLLBACK
-    return skips_first_snapshot(setup) or (SNAPSHOT_INTERVAL in setup.checkpoint.unset and not setup.snapshot_interval)
+    if setup.train.on_stage_lost in (LostStagePolicy.ROLLBACK, LostStagePolicy.STOP):
+        return setup.train.on_stage_lost is LostStagePolicy.ROLLBACK
+    return skips_first_snapshot(setup) or (
+        SNAPSHOT_INTERVAL in setup.checkpoint.unset and not setup.train.local_snapshot_interval
+    )
 
 
 @dataclass
@@ -141,7 +143,7 @@ class SaveCost:
 
 def snapshot_is_due(setup: StepSetup, commit: int) -> bool:
     """Whether the interval asks for a snapshot of a commit."""
-    return is_due(setup.snapshot_interval, commit, setup.rounds.length(commit))
+    return is_due(setup.train.local_snapshot_interval, commit, setup.rounds.length(commit))
 
 
 class SnapshotCost(SaveCost):

@@ -22,8 +22,8 @@ from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Change, Steering
-from sharding.sections import Alias, Sections, accepts_aliases
-from sharding.train_config import LostStagePolicy, ScheduleName, TrainConfig
+from sharding.sections import Sections
+from sharding.train_config import TrainConfig
 
 
 @dataclass(frozen=True)
@@ -52,12 +52,6 @@ class StepSections(Sections):
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
 
 
-@accepts_aliases(
-    "stages steps num_microbatches tokens_per_microbatch max_in_flight validate_every validation_microbatches "
-    "max_grad_norm learning_rate config_hash min_timeout_s schedule shares max_share stage_bytes rebalance "
-    "smallest_chunk snapshot_interval checkpoint_interval liars run_id trusted_decision first_commit first_timeline "
-    "resumed_timeline on_stage_lost heartbeat_s codec_steps calibration_lengths averaging"
-)
 @dataclass(frozen=True, kw_only=True)
 class StepSetup(StepSections):
     """The sections, and what follows from them. Without sections, no snapshots are written and no share is limited."""
@@ -164,17 +158,15 @@ class StepSetup(StepSections):
     steering: Steering | None = field(default=None, compare=False)
     """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
 
-    stages = Alias[int]("layout.stages")
-    max_share = Alias[float]("layout.max_model_share")
-    rebalance = Alias[bool]("layout.rebalance")
-    num_microbatches = Alias[int]("train.num_microbatches")
-    validate_every = Alias[int]("train.validate_every")
-    validation_microbatches = Alias[int]("train.validation_microbatches")
-    schedule = Alias[ScheduleName]("train.schedule")
-    snapshot_interval = Alias[int]("train.local_snapshot_interval")
-    on_stage_lost = Alias[LostStagePolicy]("train.on_stage_lost")
-    max_grad_norm = Alias[float]("optimizer.max_grad_norm")
-    liars = Alias[int]("consensus.liars")
+    @cached_property
+    def stages(self) -> int:
+        """The number of pipeline stages."""
+        return self.layout.stages
+
+    @cached_property
+    def num_microbatches(self) -> int:
+        """The number of microbatches in a step."""
+        return self.train.num_microbatches
 
     def steered(self, changes: tuple[Change, ...]) -> StepSetup:
         """Return the setup of the steps after these changes, and after those of the runs that this one resumes."""
@@ -218,14 +210,14 @@ class StepSetup(StepSections):
     @property
     def most_validations(self) -> int:
         """Validation microbatches of a step at most."""
-        return self.codec_steps.most_validations(self.validation_microbatches if self.validate_every else 0)
+        return self.codec_steps.most_validations(self.train.validation_microbatches if self.train.validate_every else 0)
 
     @cached_property
     def layers(self) -> LayerShares:
         """The layers in which shares of the model are counted."""
         stages = range(self.stages)
         single = tuple(range(stage, stage + 1) for stage in stages)
-        return self.layer_shares or LayerShares(tuple(map(self.share, stages)), single, self.max_share)
+        return self.layer_shares or LayerShares(tuple(map(self.share, stages)), single, self.layout.max_model_share)
 
     @property
     def fanout(self) -> int:
@@ -260,7 +252,7 @@ def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
     """Return the steps of the round that begins at `step`. `saves`: whether the run writes checkpoints."""
     saved_every = setup.checkpoint_interval or setup.checkpoint.interval
     saved_every = next_period(step, saved_every, setup.checkpoint.evaluated_every)
-    return bounded_length(setup.rounds, step, saved_every * saves, setup.validate_every)
+    return bounded_length(setup.rounds, step, saved_every * saves, setup.train.validate_every)
 
 
 def next_period(step: int, *periods: int) -> int:

@@ -40,7 +40,7 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
     held = set(stages)
     if not all(0 <= stage < setup.stages for stage in held):
         return False
-    return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.max_share)
+    return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.layout.max_model_share)
 
 
 def has_no_limit(setup: StepSetup, decision: Decision) -> bool:

@@ -184,7 +184,7 @@ def remember(context: StepContext, history: LossHistory, record: CommitRecord) -
     _add(history, record)
     setup = context.setup
     commits = [context.saved.newest_checkpoint[1], context.saved.assigned[1]]
-    for interval in filter(None, (setup.snapshot_interval, setup.checkpoint_interval)):
+    for interval in filter(None, (setup.train.local_snapshot_interval, setup.checkpoint_interval)):
         commits += [(record.commit // interval - back) * interval for back in range(_EARLIER_SAVES)]
     history.keep(record.commit, commits)
 

@@ -384,7 +384,7 @@ class StepContext:
     @property
     def is_trusted(self) -> bool:
         """Whether the members take each other's word, and no voter is expected to lie."""
-        return self.trust.takes_word and not self.setup.liars
+        return self.trust.takes_word and not self.setup.consensus.liars
 
     @property
     def awaits_stages(self) -> bool:
@@ -509,7 +509,7 @@ class StepContext:
         """Says what fits into the messages of this run."""
         setup = self.setup
         interval = setup.averaging.interval
-        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval)
+        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.consensus.liars, interval)
 
     def packs_work(self, plain_bytes: int) -> bool:
         """Whether microbatches of the round under way travel as `PackedWork`, if they would else take this many

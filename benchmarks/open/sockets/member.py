@@ -96,7 +96,7 @@ async def take_part(start: Start) -> None:
     identity = Identity.load_or_create(Path(spec.folder))
     log = PrintingLog(spec.name)
     receiver = Receiver(log.add)
-    profile = PROFILES[spec.profile]
+    profile = PROFILES[spec.mesh.profile]
     transport = TcpTransport(
         identity, spec.run_id, build_registry(), receiver, profile, max_kept=most_kept(spec), gossip=receiver.gossip
     )

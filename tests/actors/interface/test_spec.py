@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from actors.interface.config import MeshConfig
 from actors.interface.overrides import settings_of
 from actors.interface.spec import MIN_TIMEOUT_S, ParticipantSpec, step_setup
 from actors.transport.emulation.config import EmulateConfig, EmulateOverride
@@ -35,7 +36,6 @@ def spec(**changes: Any) -> ParticipantSpec:
         "layout": LayoutConfig(stages=2, max_model_share=0.75),
         "train": TRAIN,
         "emulate": EmulateConfig(),
-        "profile": "local",
         "folder": "",
         "config_hash": "hash",
         "fingerprint": "print",
@@ -48,10 +48,10 @@ def test_the_step_protocol_gets_the_sizes_of_the_run() -> None:
     setup = step_setup(spec())
     assert (setup.stages, setup.steps, setup.num_microbatches) == (2, 20, 6)
     assert setup.tokens_per_microbatch == 32  # four sequences of eight
-    assert (setup.validate_every, setup.validation_microbatches) == (5, 8)
-    assert (setup.max_grad_norm, setup.config_hash, setup.snapshot_interval) == (0.7, "hash", 7)
-    assert (setup.max_share, setup.rebalance) == (0.75, True)
-    assert step_setup(spec(layout=LayoutConfig(stages=2, rebalance=False))).rebalance is False
+    assert (setup.train.validate_every, setup.train.validation_microbatches) == (5, 8)
+    assert (setup.optimizer.max_grad_norm, setup.config_hash, setup.train.local_snapshot_interval) == (0.7, "hash", 7)
+    assert (setup.layout.max_model_share, setup.layout.rebalance) == (0.75, True)
+    assert step_setup(spec(layout=LayoutConfig(stages=2, rebalance=False))).layout.rebalance is False
 
 
 def test_shares_and_memory_follow_the_partition() -> None:
@@ -77,7 +77,7 @@ def test_by_default_twice_as_many_microbatches_as_stages_are_in_flight(asked: in
 
 @pytest.mark.parametrize(("profile", "floor"), [("local", 20.0), ("lan", 20.0), ("wan", 40.0)])
 def test_the_shortest_timeout_is_that_of_the_profile(profile: str, floor: float) -> None:
-    assert step_setup(spec(profile=profile)).min_timeout_s == floor
+    assert step_setup(spec(mesh=MeshConfig(profile=profile))).min_timeout_s == floor
     assert set(MIN_TIMEOUT_S) == {"local", "lan", "wan"}
 
 
@@ -115,7 +115,7 @@ def test_the_settings_of_checkpoints_and_resume(
 
 @pytest.mark.parametrize("policy", list(LostStagePolicy))
 def test_the_policy_of_a_lost_stage_is_the_run_s(policy: LostStagePolicy) -> None:
-    assert step_setup(spec(train=dataclasses.replace(TRAIN, on_stage_lost=policy.value))).on_stage_lost is policy
+    assert step_setup(spec(train=dataclasses.replace(TRAIN, on_stage_lost=policy.value))).train.on_stage_lost is policy
 
 
 def test_a_participant_can_serve_another_stage() -> None:

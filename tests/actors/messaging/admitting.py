@@ -44,7 +44,6 @@ def spec_of(stage: int = 1, dtype: str = "fp32", codec: CodecConfig = DENSE) -> 
         layout=LayoutConfig(stages=3),
         train=TrainConfig(num_microbatches=16, microbatch_size=2, seq_len=8, validation_microbatches=4),
         emulate=EmulateConfig(),
-        profile="local",
         folder="",
         config_hash="",
         fingerprint="",

@@ -17,6 +17,7 @@ from actors.steps.shared.parameter_hashes import has_hash_for_joiner
 from actors.steps.shared.shard_jobs import JobKind
 from tests.actors.steps.support.parts import SETUP, vector
 from tests.actors.steps.support.signatures import PeerSignatures
+from tests.worlds.steps.setups import changed_setup
 
 ALONE = Voter("only", 7, "ONLY", 0)
 
@@ -31,7 +32,7 @@ class Alone:
         self.parameters = 0.0
         values = {"stages": 1, "steps": steps, "num_microbatches": 3, "max_in_flight": 2, "max_grad_norm": 0.0, **setup}
         members = (replace(ALONE, generation=0),)
-        self.core = StepProtocol(replace(SETUP, **values), ALONE, members, Traffic, PeerSignatures("only"))
+        self.core = StepProtocol(changed_setup(SETUP, **values), ALONE, members, Traffic, PeerSignatures("only"))
         self.tell(events.ShardsReady("0.0", 10, True, gradient_length=2, state_length=5))
 
     def tell(self, event: events.Event) -> None:

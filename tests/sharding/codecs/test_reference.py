@@ -49,7 +49,15 @@ def reference_steps(codec: CodecConfig, stages: int = STAGES) -> list[ReferenceS
 def stage_losses(codec: CodecConfig) -> list[float]:
     """Train in stages that exchange encoded tensors. Return the losses of the steps, then the validation loss."""
     first, *middle, last = (
-        StageEngine(EngineSpec(MODEL, stage, SGD, TRAIN.seed, TRAIN.steps, codec=codec))
+        StageEngine(
+            EngineSpec(
+                model=MODEL,
+                stage=stage,
+                optimizer=SGD,
+                train=TrainConfig(seed=TRAIN.seed, steps=TRAIN.steps, num_microbatches=1),
+                codec=codec,
+            )
+        )
         for stage in partition(MODEL, STAGES)
     )
 

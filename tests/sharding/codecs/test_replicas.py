@@ -9,6 +9,7 @@ from sharding.config import CodecConfig
 from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.sharding.codecs.test_reference import MODEL, SGD, TRANSFORM, RandomTokens
 
 pytestmark = pytest.mark.usefixtures("one_rank")
@@ -17,7 +18,16 @@ STEPS, MICROBATCHES, REPLACED_AT = 6, 4, 3
 
 def train(codec: CodecConfig, replicas: int) -> tuple[list[float], np.ndarray]:
     """Return the losses of all microbatches, and the bytes with the codes of their messages."""
-    specs = [EngineSpec(MODEL, stage, SGD, 0, STEPS, codec=codec) for stage in partition(MODEL, 2)]
+    specs = [
+        EngineSpec(
+            model=MODEL,
+            stage=stage,
+            optimizer=SGD,
+            train=TrainConfig(seed=0, steps=STEPS, num_microbatches=1),
+            codec=codec,
+        )
+        for stage in partition(MODEL, 2)
+    ]
     stages = [[StageEngine(spec) for _ in range(replicas)] for spec in specs]
     losses, codes = [], []
     for step in range(STEPS):

@@ -161,7 +161,17 @@ def test_a_calibration_comes_on_top_of_the_updates_and_is_followed_by_a_check(mo
 @pytest.mark.usefixtures("one_rank")
 def test_replicas_newcomers_and_both_sides_calibrate_alike_and_train_as_the_reference(model):
     steps = codec_steps(EIGHT, model, TRAIN, 3)
-    specs = [EngineSpec(model, one, ADAMW, 0, 3, codec=EIGHT, codec_steps=steps) for one in partition(model, 3)]
+    specs = [
+        EngineSpec(
+            model=model,
+            stage=one,
+            optimizer=ADAMW,
+            train=TrainConfig(seed=0, steps=3, num_microbatches=1),
+            codec=EIGHT,
+            codec_steps=steps,
+        )
+        for one in partition(model, 3)
+    ]
     stages, losses = [[StageEngine(spec), StageEngine(spec)] for spec in specs], []
     samples, initial = StepSamples(Conversations(), TRAIN, steps), stages[1][0].parameter_hash()
     for step in range(steps.total(TRAIN.steps)):

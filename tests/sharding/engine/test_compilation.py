@@ -61,7 +61,7 @@ def engine_of(model=MODEL, **local):
 
 
 def assert_equals_reference(engine, ids, labels, rounding):
-    whole = whole_model(engine.spec.model, engine.spec.seed)
+    whole = whole_model(engine.spec.model, engine.spec.train.seed)
     logits = whole(torch.from_numpy(ids).long(), context=PassContext.of(labels, separator=0))
     expected = mean_cross_entropy(logits, torch.from_numpy(labels).long(), TRAIN.z_loss)
     gradient = torch.cat([one.flatten() for one in torch.autograd.grad(expected, list(whole.parameters()))]).numpy()

@@ -17,6 +17,7 @@ from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.optimizers import reproducible
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.sharding.gpu.processes import on_gpus
 from tests.sharding.gpu.training import MODEL, Setting
 
@@ -28,7 +29,6 @@ IDS = np.arange(2, dtype=np.uint16).reshape(1, 2)
 def commits(gpu, rank, rendezvous, how, kernel="6.8.0", **settings):
     """Return bytes a parameter that the second commit has copied, those not pinned, the peak, and the hash."""
     local = LocalConfig(device="cuda", dtype="bf16", **settings.pop("local", {}))
-    given = (Setting().optimizer, 0, 10, local, rank, rendezvous, CodecConfig(name="dense"))
     with (
         mock.patch("platform.release", lambda: kernel),
         mock.patch.object(host_copies, "BLOCK", 10_000),
@@ -36,7 +36,19 @@ def commits(gpu, rank, rendezvous, how, kernel="6.8.0", **settings):
         mock.patch.dict(reproducible.CHUNK, cuda=30_000),
     ):
         averaging = AveragingConfig(interval=2 if how == "round" else 1)
-        engine = StageEngine(EngineSpec(DEEP, partition(DEEP, 1)[0], *given, averaging=averaging))
+        engine = StageEngine(
+            EngineSpec(
+                model=DEEP,
+                stage=partition(DEEP, 1)[0],
+                optimizer=Setting().optimizer,
+                train=TrainConfig(seed=0, steps=10, num_microbatches=1),
+                local=local,
+                rank=rank,
+                rendezvous=rendezvous,
+                codec=CodecConfig(name="dense"),
+                averaging=averaging,
+            )
+        )
         for step in range(2):
             engine.loss((step, 0), IDS, IDS, 1.0)
             with gpu.counting() as counts:

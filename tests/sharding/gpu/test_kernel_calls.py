@@ -28,7 +28,7 @@ def microbatches(gpu, rank, rendezvous, dtype, tokens, masks):
     ids = np.random.default_rng(0).integers(0, 12, (2, tokens + 1)).astype(np.int32)  # every twelfth ends a document
     local = LocalConfig(device="cuda", dtype=dtype)
     spec = EngineSpec(model=model, stage=whole_stage(model), optimizer=OptimizerConfig(), local=local)
-    expected = plain_gradient(model, spec.seed, ids)
+    expected = plain_gradient(model, spec.train.seed, ids)
     engine = StageEngine(replace(spec, rendezvous=rendezvous))
     for index in range(2):
         with gpu.counting() as counts:

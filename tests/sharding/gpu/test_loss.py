@@ -12,6 +12,7 @@ from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.sharding.gpu.processes import on_gpus
 from tests.sharding.gpu.training import MODEL, Setting
 
@@ -22,8 +23,19 @@ IDS = np.arange(1024, dtype=np.uint16).reshape(16, 64)
 
 def training_and_validation(gpu, rank, rendezvous):
     """Return the peak of each over the bytes of all logits, and its waits."""
-    given = (Setting().optimizer, 0, 10, LocalConfig(device="cuda"), rank, rendezvous, CodecConfig(name="dense"))
-    engine, found = StageEngine(EngineSpec(WORDS, partition(WORDS, 1)[0], *given)), []
+    engine = StageEngine(
+        EngineSpec(
+            model=WORDS,
+            stage=partition(WORDS, 1)[0],
+            optimizer=Setting().optimizer,
+            train=TrainConfig(seed=0, steps=10, num_microbatches=1),
+            local=LocalConfig(device="cuda"),
+            rank=rank,
+            rendezvous=rendezvous,
+            codec=CodecConfig(name="dense"),
+        )
+    )
+    found = []
     for compute in (lambda: engine.loss((0, 0), IDS, IDS, 1.0), lambda: engine.evaluate(IDS, IDS)):
         before = gpu.used_bytes
         with gpu.counting() as counts:

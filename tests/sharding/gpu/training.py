@@ -15,6 +15,7 @@ from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 
 MODEL = ModelConfig(vocab_size=64, hidden_size=128, num_layers=3, intermediate_size=96)
 STEPS = 2
@@ -45,8 +46,23 @@ class Training:
 
 def engines_of(setting, device, rank=0, rendezvous=""):
     local = replace(setting.local, device=device)
-    common = (setting.optimizer, 0, 10, local, rank, rendezvous, setting.codec, setting.codec_steps, setting.averaging)
-    return [StageEngine(EngineSpec(setting.model, one, *common)) for one in partition(setting.model, setting.stages)]
+    return [
+        StageEngine(
+            EngineSpec(
+                model=setting.model,
+                stage=one,
+                optimizer=setting.optimizer,
+                train=TrainConfig(seed=0, steps=10, num_microbatches=1),
+                local=local,
+                rank=rank,
+                rendezvous=rendezvous,
+                codec=setting.codec,
+                codec_steps=setting.codec_steps,
+                averaging=setting.averaging,
+            )
+        )
+        for one in partition(setting.model, setting.stages)
+    ]
 
 
 def train(gpu, rank, rendezvous, setting):

@@ -12,6 +12,7 @@ from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition, stage_parameters, trained_parameters
+from sharding.train_config import TrainConfig
 from tests.sharding.pretrained.models import (
     FAMILIES,
     model_config,
@@ -36,7 +37,18 @@ def logit_error(source, ids):
 
 def engines(model, optimizer=ADAMW, **local):
     devices = LocalConfig(device="cpu", **local)
-    return [StageEngine(EngineSpec(model, stage, optimizer, 0, 4, devices)) for stage in partition(model, 2)]
+    return [
+        StageEngine(
+            EngineSpec(
+                model=model,
+                stage=stage,
+                optimizer=optimizer,
+                train=TrainConfig(seed=0, steps=4, num_microbatches=1),
+                local=devices,
+            )
+        )
+        for stage in partition(model, 2)
+    ]
 
 
 def train(stages, batches):
@@ -105,7 +117,15 @@ def test_a_stage_never_constructs_the_parameters_of_another(tmp_path):
     model = model_config(save_model(tmp_path, "smollm2"), **LORA)
     for stage in partition(model, 2):
         with audit.recording():
-            StageEngine(EngineSpec(model, stage, ADAMW, 0, 4, LocalConfig(device="cpu")))
+            StageEngine(
+                EngineSpec(
+                    model=model,
+                    stage=stage,
+                    optimizer=ADAMW,
+                    train=TrainConfig(seed=0, steps=4, num_microbatches=1),
+                    local=LocalConfig(device="cpu"),
+                )
+            )
         assert audit.constructed_elements() == stage_parameters(model, stage)
 
 

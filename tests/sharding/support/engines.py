@@ -15,6 +15,7 @@ from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec, whole_stage
+from sharding.train_config import TrainConfig
 
 TINY = ModelConfig(vocab_size=4, hidden_size=4, num_layers=1, num_heads=2, num_kv_heads=1, intermediate_size=3)
 """A model of 128 parameters: 16 in the embedding, 92 in the block, 20 in norm and head."""
@@ -49,8 +50,7 @@ def build_engine(
             model=model,
             stage=stage or whole_stage(model),
             optimizer=optimizer,
-            seed=seed,
-            total_steps=total_steps,
+            train=TrainConfig(seed=seed, steps=total_steps, num_microbatches=1),
             local=local or LocalConfig(zero_stage=zero, device="cpu"),
         )
     )

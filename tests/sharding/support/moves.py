@@ -18,6 +18,7 @@ from sharding.engine.named_state import StateSlice
 from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
+from sharding.train_config import TrainConfig
 
 STEPS, MORE = 3, 2
 BLOCK_BYTES = 1000
@@ -45,7 +46,17 @@ def build(zero: int, seed: int, dtype: str, optimizer: str, place: Place) -> Sta
     config = OptimizerConfig(name=optimizer, lr=1e-2, max_grad_norm=0.0, momentum=0.9 * (optimizer == "sgd"))
     stage = whole_stage(model)
     local = replace(place.local, zero_stage=zero)
-    return StageEngine(EngineSpec(model, stage, config, seed, 20, local, place.rank, place.rendezvous))
+    return StageEngine(
+        EngineSpec(
+            model=model,
+            stage=stage,
+            optimizer=config,
+            train=TrainConfig(seed=seed, steps=20, num_microbatches=1),
+            local=local,
+            rank=place.rank,
+            rendezvous=place.rendezvous,
+        )
+    )
 
 
 def train(engine: StageEngine, step: int) -> float:

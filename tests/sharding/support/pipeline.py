@@ -20,6 +20,7 @@ from sharding.optimizers.builder import build_whole_optimizer
 from sharding.optimizers.groups import set_learning_rate
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 
 MODEL = ModelConfig(vocab_size=64, hidden_size=32, num_layers=4, num_heads=4, num_kv_heads=2, intermediate_size=48)
 STEPS, MICROBATCHES, BATCH, TOKENS = 4, 4, 2, 8
@@ -81,7 +82,18 @@ class Pipeline:
         self.rank, self.world_size = rank, world_size
         local = LocalConfig(data_parallel=world_size, zero_stage=zero, device="cpu", **settings)
         self.engines = [
-            StageEngine(EngineSpec(MODEL, stage, config, 0, STEPS, local, rank, rendezvous, codec))
+            StageEngine(
+                EngineSpec(
+                    model=MODEL,
+                    stage=stage,
+                    optimizer=config,
+                    train=TrainConfig(seed=0, steps=STEPS, num_microbatches=1),
+                    local=local,
+                    rank=rank,
+                    rendezvous=rendezvous,
+                    codec=codec,
+                )
+            )
             for stage in partition(MODEL, 2)
         ]
 

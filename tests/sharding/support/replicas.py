@@ -45,9 +45,24 @@ class Replicas:
         sections = {"model": model, "optimizer": optimizer, "train": train, "codec": codec, "averaging": averaging}
         self.config = RunConfig(**sections, layout=LayoutConfig(stages=2))
         self.local, self.rank = replace(place.local, **local), place.rank
-        rest = (0, STEPS, self.local, place.rank, place.rendezvous, codec, CodecSteps(), averaging, MICROBATCHES)
         self.stages = [
-            {name: StageEngine(EngineSpec(model, stage, optimizer, *rest)) for name in names}
+            {
+                name: StageEngine(
+                    EngineSpec(
+                        model=model,
+                        stage=stage,
+                        optimizer=optimizer,
+                        train=TrainConfig(seed=0, steps=STEPS, num_microbatches=MICROBATCHES),
+                        local=self.local,
+                        rank=place.rank,
+                        rendezvous=place.rendezvous,
+                        codec=codec,
+                        codec_steps=CodecSteps(),
+                        averaging=averaging,
+                    )
+                )
+                for name in names
+            }
             for stage in partition(model, 2)
         ]
         self.engines = [engine for stage in self.stages for engine in stage.values()]

@@ -17,6 +17,7 @@ from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
+from sharding.train_config import TrainConfig
 from tests.effort import by_effort
 from tests.sharding.support.custom_optimizers import custom_replicas, registered
 from tests.sharding.support.engines import TINY
@@ -52,7 +53,17 @@ def updated(zero: int, place: Place) -> list[float]:
     """Update ones by SGD with gradient 2, learning rate 0.1 and clip factor 0.5; return the result."""
     config = OptimizerConfig(name="sgd", lr=0.1, schedule="constant", warmup_steps=0, weight_decay=0.0)
     local = dataclasses.replace(place.local, zero_stage=zero)
-    engine = StageEngine(EngineSpec(TINY, whole_stage(TINY), config, 0, 9, local, place.rank, place.rendezvous))
+    engine = StageEngine(
+        EngineSpec(
+            model=TINY,
+            stage=whole_stage(TINY),
+            optimizer=config,
+            train=TrainConfig(seed=0, steps=9, num_microbatches=1),
+            local=local,
+            rank=place.rank,
+            rendezvous=place.rendezvous,
+        )
+    )
     engine.apply(np.full(len(engine.export_gradient()), 2.0, np.float32), 0.5, 0)
     return [float(value) for name, whole in engine.full_parameters() if "norm" in name for value in whole]
 

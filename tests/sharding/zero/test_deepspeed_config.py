@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("one_rank")
 
 def test_settings_are_added_section_by_section() -> None:
     added = {"zero_optimization": {"overlap_comm": True, "reduce_bucket_size": 5}, "prescale_gradients": True}
-    config = deepspeed_config(LocalConfig(zero_stage=2, deepspeed=added), "fp32", 100)
+    config = deepspeed_config(LocalConfig(zero_stage=2, deepspeed=added), "fp32")
     assert config["zero_optimization"] == {"stage": 2, "overlap_comm": True, "reduce_bucket_size": 5}
     assert config["prescale_gradients"] is True and config["gradient_clipping"] == 0.0
 

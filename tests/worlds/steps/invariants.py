@@ -192,7 +192,7 @@ class Invariants:
             return
         stages = self._received.setdefault(peer, set())
         stages.add(stage)
-        if self._setup.stages > 1 and sum(map(self._setup.share, stages)) > self._setup.max_share + 1e-9:
+        if self._setup.stages > 1 and sum(map(self._setup.share, stages)) > self._setup.layout.max_model_share + 1e-9:
             name = self._nodes[peer].name
             raise self._violation(f"{name} has received stages {sorted(stages)}, more than its share")
 
@@ -283,7 +283,7 @@ def _can_roll_back(
     here = {node.core.stage for node in running}
     if setup.checkpoint.unset and len(here - {-1}) == setup.stages:  # at worst, such a run begins again
         return True
-    if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
+    if setup.train.on_stage_lost is LostStagePolicy.ROLLBACK:
         return bool(store.complete) and len(here - {-1}) == setup.stages
     saved: dict[int, set[int]] = {stage: set() for stage in range(setup.stages)}
     for node in running:

@@ -38,6 +38,7 @@ from tests.worlds.steps.invariants import Invariants, why_unrecoverable
 from tests.worlds.steps.part_order import shuffle_parts
 from tests.worlds.steps.passes import tokens_of
 from tests.worlds.steps.peer_oracle import PeerOracle
+from tests.worlds.steps.setups import new_setup
 from tests.worlds.steps.shards import Shards
 from tests.worlds.steps.storage import Storage
 from tests.worlds.steps.stores import CheckpointStore, Disks
@@ -72,7 +73,7 @@ def step_setup(stages: int, **changes: Any) -> StepSetup:
         "smallest_chunk": 2,
         "gradient_layouts": (LAYOUT,) * stages,
     }
-    return StepSetup(**{**values, **changes})
+    return new_setup(**{**values, **changes})
 
 
 def few_for(seed: int) -> int:

@@ -208,7 +208,9 @@ class FlowMemory(Part):
         if record is None or not record.flows or record.validation_loss is not None:
             return False
         setup = self._context.setup
-        return is_due(setup.validate_every, setup.codec_steps.updates_before(record.step), record.commit - record.step)
+        return is_due(
+            setup.train.validate_every, setup.codec_steps.updates_before(record.step), record.commit - record.step
+        )
 
     def _note_site_peaks(self, decision: Decision) -> None:
         """A link with room says nothing against its peak. One that is full at a lower rate has become slower."""

@@ -98,7 +98,7 @@ class FlowWork(RoundWork):
         self._is_cold = True
         self._must_forget = False
         """Whether the shards may have moments that no record explains."""
-        self._meter = SpeedMeter(SCHEDULES[context.setup.schedule])
+        self._meter = SpeedMeter(SCHEDULES[context.setup.train.schedule])
         self._best_speed = 0.0
 
     # Beginning and losing a round

@@ -52,7 +52,7 @@ def founder_move(
         left_out: the members that the leader has excluded from the round.
     """
     setup = context.setup
-    if not setup.rebalance or context.view.number == 0:
+    if not setup.layout.rebalance or context.view.number == 0:
         return None
     stages = range(setup.stages)
     deserted = [stage for stage in stages if _is_deserted(context, stage, left_out)]

@@ -14,6 +14,7 @@ from actors.steps.consensus.proof import MAX_RECENT, MAX_VIEW_CHANGES, Proof, Pr
 from actors.steps.shared.effects import Committed
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, reported, sent, voters
 from tests.actors.steps.support.signatures import proof_by, proofs_of
+from tests.worlds.steps.setups import changed_setup
 
 ABC = voters(a=0, b=0, c=1)
 KNOWN = decision_of(ABC)
@@ -202,7 +203,7 @@ def test_with_a_ticket_that_is_older_than_all_remember_most_participants_count(h
 def test_keys_of_one_ticket_do_not_confirm_each_other(stages: int) -> None:
     known = decision_of(voters(a=0, b=0, c=stages - 1))
     desk, false = Desk("b", known, stages=stages), decision_of(voters(y=0), slot=90, view=40)
-    desk.core.context.setup = replace(desk.core.context.setup, liars=1)
+    desk.core.context.setup = changed_setup(desk.core.context.setup, liars=1)
     desk.core.context.peers.tickets = {"x": "g/1", "y": "g/1", "z": "g/2"}
     for peer in "xyz":
         desk.hear(peer, decided(proven(false.view, false), ()))

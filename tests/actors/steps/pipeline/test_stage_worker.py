@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
@@ -14,6 +12,7 @@ from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from actors.steps.shared.step_state import StepContext
 from sharding.train_config import ScheduleName
 from tests.actors.steps.support.parts import STEP, clear, context, finish, follow, forward, jobs, mail, way
+from tests.worlds.steps.setups import changed_setup
 
 ROUTE = way("s0a", "s1a", "s2a")
 VALIDATE = Purpose.VALIDATE
@@ -22,7 +21,7 @@ VALIDATE = Purpose.VALIDATE
 def worker(me: str = "s1a", *indices: int) -> tuple[StepContext, StageWorker]:
     """A worker in a run of three stages of two replicas, with these microbatches under way in training."""
     one = context(me, (2, 2, 2), leader="s2b")
-    one.setup = replace(one.setup, schedule=ScheduleName.ZERO_BUBBLE)
+    one.setup = changed_setup(one.setup, schedule=ScheduleName.ZERO_BUBBLE)
     made = StageWorker(one)
     follow(one, made, dict.fromkeys(range(10), ROUTE), dict.fromkeys(range(10), ROUTE))
     for index in indices:
@@ -256,7 +255,7 @@ def test_a_worker_computes_only_for_its_stage_and_needs_no_corpus(me: str, stage
 )
 def test_the_schedule_decides_between_a_forward_and_a_backward_pass(schedule: ScheduleName, first: JobKind) -> None:
     one = context("s1a", (2, 2, 2))
-    one.setup = replace(one.setup, schedule=schedule)
+    one.setup = changed_setup(one.setup, schedule=schedule)
     queue = ShardQueue(one)
     queue.pause()
     for index, kind in enumerate((JobKind.FORWARD, JobKind.BACKWARD, JobKind.FORWARD, JobKind.BACKWARD)):

@@ -20,6 +20,7 @@ from actors.steps.shared.timers import AdaptiveTimeouts
 from sharding.config import AveragingConfig
 from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.parts import SETUP, STEP, context, voters, wanted, way
+from tests.worlds.steps.setups import changed_setup
 
 MESSAGE = ChunkUnavailable(TransferKind.STATE, 1)
 TIMELINE = 1 << 32
@@ -225,15 +226,27 @@ def test_a_process_begins_with_nothing() -> None:
 
 
 def test_settings_that_are_not_given_are_off() -> None:
-    plain = StepSetup(2, 10, 8, 100, 4, 0, 4, 1.0, lambda step: 0.1, "same", 2.0)
+    plain = StepSetup(
+        steps=10,
+        tokens_per_microbatch=100,
+        max_in_flight=4,
+        learning_rate=lambda step: 0.1,
+        config_hash="same",
+        min_timeout_s=2.0,
+    )
     assert (
-        plain.snapshot_interval,
+        plain.train.local_snapshot_interval,
         plain.checkpoint_interval,
         plain.first_commit,
         plain.first_timeline,
         plain.resumed_timeline,
     ) == (0, 0, 0, 0, -1)
-    assert (plain.max_share, plain.rebalance, plain.smallest_chunk, plain.heartbeat_s) == (1.0, True, 65536, 2.0)
+    assert (plain.layout.max_model_share, plain.layout.rebalance, plain.smallest_chunk, plain.heartbeat_s) == (
+        1.0,
+        True,
+        65536,
+        2.0,
+    )
 
 
 def test_messages_to_the_participant_itself_are_handled_within_the_event() -> None:
@@ -282,11 +295,11 @@ def test_peers_are_named_by_name_and_stage() -> None:
 
 
 def test_stages_are_equal_shares_of_unknown_size_by_default() -> None:
-    plain = replace(SETUP, stages=4)
+    plain = changed_setup(SETUP, stages=4)
     said = replace(SETUP, shares=(0.7, 0.3), stage_bytes=(700, 300))
     assert (plain.share(2), plain.needs(2)) == (0.25, 0)
     assert (said.share(0), said.share(1), said.needs(1)) == (0.7, 0.3, 300)
-    assert isinstance(plain, StepSetup) and plain.on_stage_lost is LostStagePolicy.WAIT
+    assert isinstance(plain, StepSetup) and plain.train.on_stage_lost is LostStagePolicy.WAIT
 
 
 def test_the_last_stage_computes_the_loss() -> None:

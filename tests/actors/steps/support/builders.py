@@ -31,6 +31,7 @@ from actors.steps.shared.shard_jobs import JobKind, Purpose
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import AdaptiveTimeouts
 from tests.actors.steps.support.signatures import PeerSignatures, as_sent, proofs_of
+from tests.worlds.steps.setups import new_setup
 
 CONFIG = "same"
 
@@ -52,7 +53,7 @@ def step_setup(**changes: Any) -> StepSetup:
         "heartbeat_s": 1.0,
         "rebalance": False,
     }
-    return StepSetup(**{**values, **changes})
+    return new_setup(**{**values, **changes})
 
 
 def voters(**stages: int) -> tuple[Voter, ...]:

@@ -19,11 +19,11 @@ from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared import effects
 from actors.steps.shared.arrays import Float32, average_digest, chunk_size
 from actors.steps.shared.events import Computed
-from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.shard_jobs import Job, Purpose
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import AdaptiveTimeouts
 from tests.actors.steps.support.signatures import proofs_of
+from tests.worlds.steps.setups import changed_setup, new_setup
 
 FLOOR, BEAT = 2.0, 1.0
 """Shortest timeout and heartbeat of these contexts, in seconds. Before anything is measured, a timeout is 12 s."""
@@ -31,7 +31,7 @@ STEP = 3
 """The step under way."""
 PLAN = (9, 0, 1)
 """The plan that is followed: slot, ballot and number."""
-SETUP = StepSetup(
+SETUP = new_setup(
     stages=2,
     steps=10,
     num_microbatches=8,
@@ -84,7 +84,7 @@ def context(
     newest = decision(members, leader, **(decided or {}))
     mine = next((member for member in members if member.peer_id == me), Voter(me, 1, me.upper(), 0))
     made = StepContext(
-        replace(SETUP, stages=len(layout), **setup),
+        changed_setup(SETUP, stages=len(layout), **setup),
         mine,
         PaxosInstance(me, 1, newest),
         proofs_of(me),

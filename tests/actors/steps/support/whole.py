@@ -18,6 +18,7 @@ from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.recovery.saver import record
 from tests.actors.steps.support.parts import SETUP, STEP, decision, hash_of_average, vector, voters
 from tests.actors.steps.support.signatures import PeerSignatures, as_sent
+from tests.worlds.steps.setups import changed_setup
 
 READY = ShardsReady("built", 10, True, gradient_length=2, state_length=5)
 
@@ -50,7 +51,7 @@ class Whole:
         self.now = 0.0
         self.out: list[Any] = []
         self.core = StepProtocol(
-            replace(SETUP, **values), mine, (), Traffic, PeerSignatures(me), owner_signed=lambda message: True
+            changed_setup(SETUP, **values), mine, (), Traffic, PeerSignatures(me), owner_signed=lambda message: True
         )
         for member in members:
             self.tell(PeerUp(member.peer_id))

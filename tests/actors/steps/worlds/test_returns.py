@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.effort import some_seeds
 from tests.worlds.steps import seeds as step_seeds
+from tests.worlds.steps.setups import changed_setup
 from tests.worlds.steps.world import StepWorld
 from tests.worlds.trace import Trace, Violation
 
@@ -168,7 +168,7 @@ def caught(patch: pytest.MonkeyPatch, seeds: int) -> bool:
     for seed in range(seeds):
         try:
             world, faults = step_seeds.build(seed)
-            world.disks.durable, world.setup = True, dataclasses.replace(world.setup, snapshot_interval=2)
+            world.disks.durable, world.setup = True, changed_setup(world.setup, snapshot_interval=2)
             step_seeds.play(world, faults, step_seeds.FAULTS_S)
         except Violation, AssertionError:
             return True

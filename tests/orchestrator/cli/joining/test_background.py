@@ -140,7 +140,7 @@ def test_after_a_pause_a_machine_waits_a_day_for_its_line() -> None:
 
 @pytest.mark.parametrize(("decision", "patience_s"), [("", 60), ("1:ab", 24 * 3600)])
 def test_a_joiner_with_a_ticket_outlasts_a_dropped_line(decision: str, patience_s: int) -> None:
-    runtime = mock.Mock(alone=True, joining=True, **{"log.ended_at": None, "spec.trusted_decision": decision})
+    runtime = mock.Mock(alone=True, joining=True, **{"log.ended_at": None, "spec.mesh.trusted_decision": decision})
     runtime.lease_until = math.inf
     runtime.spec.site.is_awaited = False
     for hosted in (False, True):  # the members of a hosted run wait without a limit
