@@ -7,7 +7,8 @@ restarts the time of its suspicion, and a member that was itself paused, or that
 timeouts.
 
 A *verdict* is a signed statement that a member is dead. A member refutes a suspicion or a verdict by publishing its
-record with a higher *incarnation* number.
+record with a higher *incarnation* number. A reporter whose verdicts were disproved is *doubted* (`state/voices.py`):
+its reports only cause a probe.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _SIGNERS = 6
 _WITNESSES = 2
 """The number of such statements that are kept and passed on. It is two because one may be the accuser's own."""
 _MIN_SHARE = 0.2
-"""The smallest fraction of all members; below it, and below two, silent deaths count as separate failures."""
+"""The smallest fraction of all members whose silent deaths count as a partition. Below it, and below two members, they
+count as separate failures."""
 
 
 class FailureDetector:
@@ -64,11 +66,13 @@ class FailureDetector:
     def deadline(self) -> float:
         """Return the time at which `due` has to be called next."""
         if self._next_at is None:
-            self._next_at = min((self._due_at(each) for each in self._context.suspicions.values()), default=math.inf)
+            self._next_at = min(
+                (self._due_at(suspicion) for suspicion in self._context.suspicions.values()), default=math.inf
+            )
         return self._next_at
 
     def extend_after_stall(self, seconds: float) -> None:
-        """This process did not run for a while, so no suspicion may expire because of it."""
+        """Postpone all probes and suspicions, so that none expires because this process did not run for a while."""
         self.prober.extend_after_stall(seconds)
         for suspicion in self._context.suspicions.values():
             suspicion.since += seconds
@@ -91,6 +95,7 @@ class FailureDetector:
         self._next_at = None
 
     def _due_at(self, suspicion: Suspicion) -> float:
+        """Return when a suspicion needs attention next: for the last ping if that is pending, else at its deadline."""
         if suspicion.confirmed_locally and not suspicion.last_ping_sent:
             profile = self._context.profile
             return suspicion.deadline - min(profile.ack_timeout_s, profile.refused_suspicion_s / 2)
@@ -124,7 +129,10 @@ class FailureDetector:
         self._next_at = None
 
     def on_suspicion(self, statement: FailureStatement) -> None:
-        """Another member suspects a third one. About three times as many members as are needed probe it, too."""
+        """Record another member's suspicion of a third one, and perhaps probe the suspect too.
+
+        Each member decides at random, so that about three times as many probe as are needed to confirm the suspicion.
+        """
         context = self._context
         subject = statement.subject
         if statement.incarnation < context.table.records[subject].incarnation:
@@ -142,7 +150,10 @@ class FailureDetector:
             self.prober.start(subject)
 
     def on_silent_node(self, subject: str) -> None:
-        """Shorten a suspicion that this member's own probe has confirmed. The driver repeats its word until then."""
+        """Shorten the suspicion of a member whose node the run's driver cannot reach.
+
+        If this member's own probe has not failed yet, only start one. The driver repeats its report until then.
+        """
         suspicion = self._context.suspicions.get(subject)
         if suspicion is None or not suspicion.confirmed_locally:
             self.prober.start(subject, hinted=True)
@@ -167,8 +178,8 @@ class FailureDetector:
         reporter = statement.reporter
         silent = statement.evidence is Evidence.SILENT
         needed = 1 + context.profile.confirmations
-        enough = silent and len(suspicion.reporters) >= needed and reporter != context.local_id
-        if enough or not suspicion.add(reporter, statement.evidence):
+        has_enough_reporters = silent and len(suspicion.reporters) >= needed and reporter != context.local_id
+        if has_enough_reporters or not suspicion.add(reporter, statement.evidence):
             context.broadcasts.heard(subject, reporter)
             return
         if len(suspicion.reporters) <= (needed if silent else 2 * needed):
@@ -179,12 +190,13 @@ class FailureDetector:
         self._next_at = None
 
     def _deadline_of(self, suspicion: Suspicion) -> float:
+        """Return when a suspicion ends. All members but the suspect and the first reporter could confirm it."""
         return suspicion.since + suspicion.duration(self._context.profile, self._context.member_count - 2)
 
     # Refutation
 
     def on_sign_of_life(self, subject: str) -> None:
-        """A member answered or sent something. A suspect gets its full time again, and learns what to refute."""
+        """Restart the suspicion of a member that answered or sent something, and send it the statement to refute."""
         context = self._context
         suspicion = context.suspicions.get(subject)
         if suspicion is None:
@@ -248,7 +260,11 @@ class FailureDetector:
     # Verdicts that are wrong
 
     def _crossed_a_partition(self, verdict: FailureStatement) -> bool:
-        """Whether the reporter was dead here until lately, so that all members on this side were silent for it."""
+        """Whether a verdict probably comes from the other side of a partition.
+
+        That is assumed if its reporter was considered dead here until lately: all members on this side were then silent
+        for the reporter.
+        """
         context = self._context
         reporter = verdict.reporter
         if verdict.evidence is not Evidence.SILENT:
@@ -258,7 +274,10 @@ class FailureDetector:
         return context.now < self._merging_until.get(reporter, -math.inf)
 
     def _doubts(self, statement: FailureStatement) -> bool:
-        """Whether to distrust a report of a failure: its reporter is doubted, or a stranger accuses a non-stranger."""
+        """Whether to distrust a report of a failure: its reporter is doubted, or a stranger accuses a non-stranger.
+
+        The caller of `Membership.doubt` defines who is a *stranger*. By default nobody is.
+        """
         reporter = statement.reporter
         context = self._context
         known = context.table.records
@@ -267,7 +286,7 @@ class FailureDetector:
         return reporter != context.local_id and (is_outranked or context.voices.doubted(reporter, context.now))
 
     def _check_doubted(self, subject: str) -> None:
-        """A member that is not believed says that another one has failed: this member finds out itself."""
+        """Probe a member that a doubted reporter has accused, instead of believing the report."""
         self._context.refused["doubted"] += 1
         self.prober.start(subject)
 
@@ -281,11 +300,12 @@ class FailureDetector:
         profile = context.profile
         silent_s = profile.suspicion_s if verdict.evidence is Evidence.SILENT else profile.refused_suspicion_s
         answered = context.now - context.heard_at.get(subject, -math.inf) < _SILENT_SHARE * silent_s
-        if answered and verdict.reporter != context.local_id and context.rng.random() * context.member_count < _SIGNERS:
+        is_contradicted = answered and verdict.reporter != context.local_id
+        if is_contradicted and context.rng.random() * context.member_count < _SIGNERS:
             self.on_answer(context.signer.sign_answer(subject, verdict.incarnation, context.local_id))
 
     def on_answer(self, statement: AnswerStatement) -> None:
-        """A member signed that another one answered it. The first ones are passed on."""
+        """Record a signed statement that a supposedly dead member has answered. Pass on the first `_WITNESSES`."""
         context = self._context
         subject = statement.subject
         voices = context.voices
@@ -300,7 +320,7 @@ class FailureDetector:
             self._lower_voice(voices.answered(statement, context.now))
 
     def on_return(self, departure: DepartedMember, *, restarted: bool) -> None:
-        """A member that had been declared dead is back with a higher incarnation."""
+        """Count a verdict as refuted when its subject is back with a higher incarnation, unless it has restarted."""
         context = self._context
         verdict = departure.statement
         if verdict is not None and not restarted:
@@ -308,6 +328,7 @@ class FailureDetector:
             self._lower_voice(context.voices.refuted(verdict, context.now))
 
     def _lower_voice(self, accuser: str | None) -> None:
+        """Tell the user if the accuser, whose verdict was just disproved, is now doubted."""
         context = self._context
         if accuser is not None and context.voices.doubted(accuser, context.now):
             context.report(MemberDoubted(context.name_of(accuser), accuser))
@@ -354,7 +375,7 @@ class PartitionDetector:
         """Members that are probably behind a partition; empty when there is none."""
 
     def on_death(self, peer: str, evidence: Evidence) -> None:
-        """A member was declared dead."""
+        """Record a death, and report a partition if enough members have fallen silent at about the same time."""
         context = self._context
         profile = self._context.profile
         if evidence is Evidence.REFUSED:
@@ -365,20 +386,21 @@ class PartitionDetector:
             return
         window = profile.probe_timeout_s * 2 + profile.suspicion_s * profile.max_suspicion_factor
         oldest = context.now - window
-        together = {one for died_at, one in self._silent if died_at >= oldest and one in context.table.departed}
+        departed = context.table.departed
+        together = {member for died_at, member in self._silent if died_at >= oldest and member in departed}
         if len(together) >= max(2, _MIN_SHARE * (context.member_count + len(together))):
             self.partitioned = together
             self._since = context.now
-            names = tuple(sorted(context.name_of(one) for one in together))
+            names = tuple(sorted(context.name_of(member) for member in together))
             context.report(PartitionDetected(names, context.member_count))
 
     def on_return(self, peer: str) -> None:
-        """A member is in the view again."""
+        """Note that a member is in the view again, and report the end of the partition if it was the last one."""
         if peer in self.partitioned:
             self.partitioned.discard(peer)
             if not self.partitioned:
                 self._context.report(PartitionHealed(self._context.now - self._since))
 
     def forget(self, peer: str) -> None:
-        """A member left, or its record was dropped."""
+        """Stop waiting for a member that has left, or whose record was dropped."""
         self.partitioned.discard(peer)

@@ -1,4 +1,8 @@
-"""This member's own record: how it changes, refutes a suspicion, and ends when the member leaves."""
+"""This member's own record: how it changes, refutes a suspicion, and ends when the member leaves.
+
+A *record* is a member's signed description of itself, and its *incarnation* is the record's version number. Only the
+member can raise that number, so a new record proves that it is alive and overrides all earlier reports of its failure.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,10 @@ class LocalRecord:
             self._publish(statement.incarnation + 1)
 
     def on_record(self, record: MemberRecord) -> None:
-        """Others hold a record of this identity: an earlier process of it made it, or a second one that runs now."""
+        """Publish a higher incarnation if others hold a different record of this identity that is not older.
+
+        An earlier process of this identity has made that record, or a second one that runs now.
+        """
         context = self._context
         local = self._context.table.local
         if record.incarnation < local.incarnation:

@@ -1,5 +1,9 @@
 """The membership core: SWIM with Lifeguard and push-pull, as a pure state machine.
 
+Each participant runs one core to learn who else is present. The core passes each event to its parts: `FailureDetector`
+probes and suspects members, `StatementHandler` applies what others have signed, `Dissemination` spreads it, `PushPull`
+repairs differences between views, and `Rejoin` looks for lost members.
+
     Join -> in the view of the others -> Leave -> `left` after `leave_s`
 
 Papers: SWIM (Das 2002), Lifeguard (arXiv 1707.00788). Push-pull and the scaling of its rate are those of memberlist;
@@ -107,7 +111,7 @@ class Membership:
         """This member has left; the core does nothing more."""
 
     def doubt(self, is_stranger: Callable[[MemberRecord], bool]) -> None:
-        """From now on, probe a member that is no stranger before believing a stranger that it has failed."""
+        """Stop believing strangers' reports that a non-stranger has failed, and probe that member instead."""
         self._context.is_stranger = is_stranger
 
     # State
@@ -220,7 +224,8 @@ class Membership:
                     self._prober.start(peer, hinted=True)
             case Unreachable(peer, refused):
                 suspicion = self._context.suspicions.get(peer)
-                if refused and self._table.is_live(peer) and not (suspicion and suspicion.confirmed_locally):
+                has_failed_probe = suspicion is not None and suspicion.confirmed_locally
+                if refused and self._table.is_live(peer) and not has_failed_probe:
                     self._prober.start(peer, hinted=True)
                 self._prober.on_unreachable(peer, refused)
             case Hint(peer, reason):
@@ -230,7 +235,7 @@ class Membership:
                 if self._table.is_live(peer):
                     self._detector.on_silent_node(peer)
             case Join(addresses):
-                self._rejoin.join(tuple(one for one in addresses if one not in self.record.addresses))
+                self._rejoin.join(tuple(address for address in addresses if address not in self.record.addresses))
             case Update(changes):
                 self._local_record.update(changes)
             case Revoke(statements, removed):
@@ -292,7 +297,7 @@ class Membership:
     # Timers
 
     def _on_stall(self, seconds: float) -> None:
-        """This process did not run: no other member is to blame, and answers may be waiting to be read."""
+        """Extend the timeouts after this process did not run: no peer is to blame, and answers may wait unread."""
         context = self._context
         self._detector.extend_after_stall(seconds + context.profile.ack_timeout_s / 2)
         if seconds > context.profile.ack_timeout_s:

@@ -2,6 +2,9 @@
 
 Ping -> no Ack within `ack_timeout_s` -> PingRequest to `indirect_probes` members
      -> no Ack within `probe_timeout_s` -> the probe has failed: FailureDetector.suspect
+
+`Membership` calls `due` with its timers, and passes on the answers. A *helper* is a member that pings the target on the
+prober's behalf. It forwards the Ack, or sends a Nack, which shows the prober that its own links work.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class Probe:
     """When others are asked to ping; infinite once they were."""
     fail_at: float
     hinted: bool
-    """A broken link or another part of the participant caused it, or supports it."""
+    """Whether a broken link or another part of the participant has also suggested that the target failed."""
     refused: bool = False
     """The target's machine refused a connection."""
     helpers: tuple[str, ...] = ()
@@ -44,7 +47,7 @@ class Relay:
 
     requester: str
     seq: int
-    """The requester's number."""
+    """The sequence number of the requester's probe, for the answer."""
     target: str
     nack_at: float
 
@@ -91,7 +94,7 @@ class Prober:
         return due
 
     def extend_after_stall(self, seconds: float) -> None:
-        """This process did not run for a while: answers may be waiting to be read."""
+        """Postpone all timeouts after this process did not run for a while, since answers may wait unread."""
         for probe in self._probes.values():
             probe.relay_at += seconds
             probe.fail_at += seconds
@@ -142,7 +145,7 @@ class Prober:
         self._context.send(target, Ping(seq, self._context.table.view_hash, self._context.updates_for(target)))
 
     def on_ack(self, peer: str, seq: int) -> None:
-        """An Ack ends a probe, directly or through a helper, or is passed on to the member that asked."""
+        """End the probe that an Ack answers, directly or through a helper, or forward the Ack to its requester."""
         relay = self._relays.get(seq)
         if relay is not None and relay.target == peer:
             del self._relays[seq]
@@ -157,11 +160,11 @@ class Prober:
         if peer == probe.target:
             sample = self._context.now - probe.sent_at
             before = self.round_trips.get(peer)
-            self.round_trips[peer] = sample if before is None else before + (sample - before) / 8
+            self.round_trips[peer] = sample if before is None else before + (sample - before) / 8  # as TCP smooths
         self._on_success(probe.target)
 
     def on_nack(self, peer: str, seq: int) -> None:
-        """A helper got no answer either."""
+        """Note that a helper got no answer either. A refused probe fails as soon as all helpers have said so."""
         probe = self._probes.get(seq)
         if probe is None or peer not in probe.helpers:
             return
@@ -170,7 +173,7 @@ class Prober:
             self._fail(seq)
 
     def on_unreachable(self, peer: str, refused: bool) -> None:
-        """No connection to a peer formed, so its answer need not be awaited."""
+        """Stop waiting for a peer to which no connection formed: send Nacks to requesters, and ask helpers now."""
         for number, relay in list(self._relays.items()):
             if relay.target == peer:
                 del self._relays[number]
@@ -199,6 +202,7 @@ class Prober:
             self._fail(seq)
 
     def _fail(self, seq: int) -> None:
+        """End a probe as failed. Helpers that did not even send a Nack suggest a fault here, and lower local health."""
         probe = self._probes.pop(seq)
         missing = len(probe.helpers) - len(probe.nacks)
         if missing and not probe.refused:
@@ -230,9 +234,9 @@ class Prober:
             self._order.insert(self._context.rng.randint(0, len(self._order)), peer)
 
     def _next_target(self) -> str | None:
-        """Each round has a random order of its own. Members that departed since are skipped."""
+        """Return the next member to probe, skipping departed ones. Each round has a random order of its own."""
         context = self._context
-        for _ in range(2):
+        for _ in range(2):  # the rest of this round, then a new round
             while self._position < len(self._order):
                 self._position += 1
                 peer = self._order[self._position - 1]

@@ -1,5 +1,8 @@
 """Push-pull: two members compare their view hashes, and exchange statements only where their views differ.
 
+Gossip can miss a member, and this exchange repairs that. It runs periodically, on joining, and when a ping shows a
+different hash. A *digest* lists the version of every record that the sender knows.
+
     A -- Sync(hash) --------------------------> B    equal hashes: B answers Sync(hash), and nothing follows
     A <-- Digest ------------------------------ B    identity, incarnation and departure of all members, 17 bytes each
     A -- MissingStatements, RecordRequest ----> B    what B lacks, and a request for what A lacks
@@ -79,7 +82,7 @@ class PushPull:
         self._context.send(peer, message)
 
     def on_view_hash(self, peer: str, view_hash: int) -> None:
-        """A message showed a member's view hash. A difference that broadcasts do not remove causes a push-pull."""
+        """Record a member's view hash, and begin a push-pull if broadcasts have not removed a difference."""
         context = self._context
         if peer not in self.views and not context.table.is_live(peer):
             return
@@ -92,6 +95,7 @@ class PushPull:
         now = context.now
         profile = context.profile
         since, syncs = self._differences.setdefault(peer, (now, 0))
+        # Right after a change, views differ only because its broadcast is still spreading.
         settled = now - context.changed_at > 10 * profile.gossip_s
         if settled and now >= self._next_early_at:
             self._next_early_at = now + profile.probe_interval_s
@@ -103,7 +107,7 @@ class PushPull:
             context.report(ViewDiverged(context.name_of(peer), peer, now - since, *hashes))
 
     def remove(self, peer: str) -> None:
-        """A member is dead or has left."""
+        """Forget the view of a member that is dead or has left."""
         self.views.pop(peer, None)
         self._differences.pop(peer, None)
         self.diverged.discard(peer)
@@ -120,18 +124,19 @@ class PushPull:
 
     def on_digest(self, peer: str, message: Digest) -> None:
         """Send the statements that the peer lacks, and request those that this member lacks."""
-        ours = {bytes.fromhex(known[:16]): known for known in self._context.table.records}
+        # Entries of the digest are removed from this map, which leaves the members that the peer does not know.
+        unlisted = {bytes.fromhex(known[:16]): known for known in self._context.table.records}
         requested: list[bytes] = []
         newer_here: list[str] = []
-        differing = {bucket_id: bucket.digest for bucket_id, bucket in self._context.table.buckets.items()}
+        differing_buckets = {bucket_id: bucket.digest for bucket_id, bucket in self._context.table.buckets.items()}
         for short_id, incarnation, departed in _ENTRY.iter_unpack(message.entries):
             if short_id.startswith(BUCKET_PREFIX):
-                if differing.get(short_id) == incarnation:
-                    del differing[short_id]
+                if differing_buckets.get(short_id) == incarnation:
+                    del differing_buckets[short_id]
                 else:
                     requested.append(short_id)
                 continue
-            known = ours.pop(short_id, None)
+            known = unlisted.pop(short_id, None)
             if known is None:
                 requested.append(short_id)
                 continue
@@ -141,8 +146,8 @@ class PushPull:
                 newer_here.append(known)
             elif our_version < their_version:
                 requested.append(short_id)
-        newer_here.extend(ours.values())
-        self._send_revocations(peer, differing)
+        newer_here.extend(unlisted.values())
+        self._send_revocations(peer, differing_buckets)
         self._send_statements(peer, newer_here)
         for first in range(0, len(requested), _MAX_REQUESTED):
             self._context.send(peer, RecordRequest(b"".join(requested[first : first + _MAX_REQUESTED])))
@@ -155,6 +160,7 @@ class PushPull:
         self._send_statements(peer, [known for known in records if bytes.fromhex(known[:16]) in ids])
 
     def _version(self, peer: str) -> tuple[int, int]:
+        """Return (incarnation, departed). The higher pair is newer, so a departure beats its own incarnation."""
         table = self._context.table
         departure = table.departed.get(peer)
         if departure is None:
@@ -181,7 +187,7 @@ class PushPull:
             self._context.send(peer, MissingStatements(batch))
 
     def _send_statements(self, peer: str, subjects: list[str]) -> None:
-        """Records go first, because a death is only accepted from a known reporter."""
+        """Send these members' records and deaths. Records go first, since a death needs a known reporter."""
         table = self._context.table
         deaths = [table.departed[subject].statement for subject in subjects if subject in table.departed]
         reporters = [death.reporter for death in deaths if death is not None]

@@ -21,7 +21,8 @@ _BACKOFF = 1.5
 _MAX_BACKOFF = 4
 """The longest time between two attempts for one target is `rejoin_s` times this."""
 _MAX_COUNTED = math.ceil(math.log(_MAX_BACKOFF, _BACKOFF))
-"""Further attempts are not counted: they make the time no longer, and its power would overflow within a night."""
+"""The count of attempts stops here, where the pause is at its maximum. Otherwise `_BACKOFF**attempts` would overflow
+within a night."""
 
 
 class Rejoin:
@@ -62,7 +63,7 @@ class Rejoin:
         self._attempts.pop(peer, None)
 
     def stop(self) -> None:
-        """This member leaves."""
+        """Stop all attempts, because this member leaves."""
         self.next_at = math.inf
 
     def due(self) -> None:
@@ -72,17 +73,21 @@ class Rejoin:
             return
         dead = [peer for peer, departure in context.table.departed.items() if departure.statement is not None]
         targets = dead + self._absent_addresses()
-        self._attempts = {one: self._attempts[one] for one in targets if one in self._attempts}  # others are back
+        # Forget the attempts for members and addresses that are back.
+        self._attempts = {target: self._attempts[target] for target in targets if target in self._attempts}
         if not targets:
             self.next_at = context.now + context.profile.rejoin_s * _MAX_BACKOFF if self._addresses else math.inf
             return
-        target = min(targets, key=lambda one: (self._attempts.get(one, (0.0, 0))[0], context.rng.random()))
+        target = min(targets, key=lambda candidate: (self._attempts.get(candidate, (0.0, 0))[0], context.rng.random()))
         if self._attempts.get(target, (0.0, 0))[0] <= context.now:
             self._try(target)
         self.next_at = context.now + self._interval()
 
     def _interval(self) -> float:
-        """An isolated member tries often at first. Others try so rarely that a large mesh does not flood the target."""
+        """Return the seconds until the next attempt.
+
+        An isolated member tries often at first. Others try so rarely that a large mesh does not flood the target.
+        """
         context = self._context
         if not context.table.live:
             self._pause = min(self._pause * _BACKOFF, context.profile.rejoin_s)

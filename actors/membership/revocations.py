@@ -1,4 +1,7 @@
-"""Who may not take part: participants whose invitation the run's owner has revoked, and too many keys of one ticket.
+"""Keeps out participants whose invitation the run's owner has revoked, and too many keys of one ticket.
+
+A *ticket* is an invitation with which a machine certifies a key of its own. `StatementHandler` passes each revocation
+to `apply`, and asks `refuses` before it accepts another member's record.
 
 A revocation contains the name in a certificate. It therefore also applies to unused tickets, and to all keys that were
 certified with one. It spreads like any statement, and members keep it until the run ends.
@@ -21,8 +24,9 @@ MAX_REVOCATIONS = 200_000
 It is enough to ban every machine that an open run can remember, under its own name and under its person's.
 """
 MAX_ANNOUNCED = 1000
-"""Later ones are broadcast and reported only if they remove a member, and otherwise spread by push-pull. Or each
-newcomer would repeat the bans of months to everybody, in the messages that failure detection needs."""
+"""Revocations beyond this number are broadcast and reported only if they remove a member, and otherwise spread by
+push-pull. Without the limit, each newcomer would repeat the bans of months to everybody, in the messages that failure
+detection needs."""
 TOO_MANY = "too-many-revocations"
 """The reason under which revocations beyond the maximum are counted."""
 MAX_CANDIDATES = 4
@@ -79,7 +83,7 @@ class Revocations:
         context = self._context
         table = self._context.table
         if name := next((name for name in _revoked_by(record) if name in table.revoked), ""):
-            context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[name],))))  # so that it ends
+            context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[name],))))  # tell it to stop
             return "revoked"
         if self._expelled.intersection(_revoked_by(record)):
             return "revoked"
@@ -90,7 +94,7 @@ class Revocations:
 
 
 def _revoked_by(record: MemberRecord) -> tuple[str, str]:
-    """Return the name of a member, and that of the delegate that has made its ticket."""
+    """Return the names whose revocation removes a member: its own, and that of the delegate that made its ticket."""
     return record.name, record.name.partition("_")[0]
 
 

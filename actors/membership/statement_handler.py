@@ -1,5 +1,8 @@
 """Signed statements from other members change the view here: records, suspicions and deaths.
 
+`Membership` passes the statements of each message to `apply`. A *record* is a member's description of itself, and its
+*incarnation* is the record's version number.
+
 Only a member itself can raise its incarnation, with a signed record. Until that record arrives, a failure statement
 with a higher incarnation proves nothing: it may have overtaken the record, or its reporter may have made it up.
 """
@@ -108,7 +111,10 @@ class StatementHandler:
             self.detector.on_suspicion(statement)
 
     def _on_record(self, record: MemberRecord) -> None:
-        """The higher incarnation wins; of two records with one incarnation, the higher digest wins everywhere."""
+        """Apply a record if it is newer than the known one.
+
+        The higher incarnation wins. Of two records with one incarnation, the higher digest wins on every member.
+        """
         context = self.context
         peer = record.peer_id
         if peer == context.local_id:

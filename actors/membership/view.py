@@ -1,4 +1,8 @@
-"""The view of the membership protocol, as the step protocol and routing read it."""
+"""The view of the membership protocol, as the step protocol and routing read it.
+
+This is one member's current opinion from gossip, not the view that the voters have decided. Before a run begins,
+`complete` and `missing` tell whether enough participants have arrived.
+"""
 
 from __future__ import annotations
 
@@ -43,14 +47,14 @@ class GossipView:
         return tuple(sorted(map(_member, present), key=lambda member: member.peer_id))
 
     def member(self, peer_id: str) -> Member | None:
-        """Return another member; None if it is not among them."""
+        """Return the member with this peer id; None if it is unknown, is dead or has left."""
         record = self._core.records.get(peer_id)
         is_present = record is not None and peer_id not in self._core.departed and record.state is not MemberState.LEFT
         return _member(record) if record is not None and is_present else None
 
 
 def _member(record: MemberRecord) -> Member:
-    address = next((one.removeprefix("tcp:") for one in record.addresses if one.startswith("tcp:")), "")
+    address = next((entry.removeprefix("tcp:") for entry in record.addresses if entry.startswith("tcp:")), "")
     return Member(record.peer_id, record.name, record.stage, address, record.state)
 
 
@@ -70,11 +74,10 @@ def complete(
     founders: Mapping[str, int] | None = None,
     holders: Callable[[int], int] = lambda stage: 0,
 ) -> bool:
-    """Return whether every stage has its replicas and `holders(stage)`, and all founders that are known are there."""
+    """Return whether a run can begin: each stage has `replicas + holders(stage)` members, and no founder is absent."""
     counts = Counter(member.stage for member in first_members(core, founders))
-    return all(counts[stage] >= replicas + holders(stage) for stage in range(stages)) and counts.total() >= len(
-        founders or ()
-    )
+    are_stages_full = all(counts[stage] >= replicas + holders(stage) for stage in range(stages))
+    return are_stages_full and counts.total() >= len(founders or ())
 
 
 def missing(

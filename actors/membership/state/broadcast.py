@@ -1,4 +1,8 @@
-"""The broadcast queue: each statement is sent a bounded number of times, the least sent one first."""
+"""The broadcast queue: each statement is sent a bounded number of times, the least sent one first.
+
+Whatever a member learns by gossip, it queues here to pass it on. Gossip messages and pings `take` as many statements as
+fit. A statement's *subject* is the member that it is about, and `wire` is its signed bytes.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,7 @@ class Broadcasts:
             del self.queue[key]
 
     def heard(self, subject: str, reporter: str = "") -> None:
-        """Another member sent a statement that is queued here (the counter of Demers et al., 1987)."""
+        """Count a copy of a queued statement from a peer, and drop it at `max_heard` (Demers et al., 1987)."""
         broadcast = self.queue.get((subject, reporter))
         if broadcast is not None:
             broadcast.heard += 1

@@ -1,4 +1,9 @@
-"""State that the parts of one membership core share."""
+"""State that the parts of one membership core share.
+
+The *core* is the state machine `Membership`. It creates one context and hands it to the prober, the failure detector
+and its other parts. They do no I/O: `send`, `changed` and `report` append to `effects`, which `Membership.handle`
+returns.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +41,12 @@ class Awareness:
         return 1 + self.score
 
     def improve(self) -> None:
-        """A probe was answered."""
+        """Lower the score, because a probe was answered."""
         if self.score:
             self.score -= 1
 
     def worsen(self, by: int = 1) -> None:
-        """Expected answers are missing, or another member suspected this one."""
+        """Raise the score, because expected answers are missing or another member suspected this one."""
         self.score = min(self._max_score, self.score + by)
 
 
@@ -61,7 +66,7 @@ class MembershipContext:
         self.suspicions: dict[str, Suspicion] = {}
         self.voices = Voices()
         self.is_stranger: Callable[[MemberRecord], bool] = lambda record: False
-        """Whether a member's reports count only against others of its kind."""
+        """Whether a member is a *stranger*, whose reports of failures are believed only about other strangers."""
         self.heard_at: dict[str, float] = {}
         """When each member in the view last sent something to this one."""
         self.refused: Counter[str] = Counter()
@@ -117,6 +122,7 @@ class MembershipContext:
             chosen = [peer for peer in live if peer != but]
             self.rng.shuffle(chosen)
             return chosen[:count]
+        # In a large view, drawing until there are enough is cheaper than shuffling all members.
         chosen = []
         while len(chosen) < count:
             peer = live[int(random() * total)]
@@ -125,7 +131,7 @@ class MembershipContext:
         return chosen
 
     def changed(self, peer: str, what: MemberChange) -> None:
-        """The view changed."""
+        """Note the time of a change of the view, and announce the change as an effect."""
         self.changed_at = self.now
         self.effects.append(Changed(peer, what))
 

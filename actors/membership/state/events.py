@@ -1,4 +1,9 @@
-"""Events that the membership core handles, and the effects that it returns."""
+"""Events that the membership core handles, and the effects that it returns.
+
+The core, `Membership`, does no I/O. `GossipDriver` turns what happens on the network and in the participant into these
+events, and carries out the effects. A member's *record* is its signed description of itself, and the *view* here is the
+set of members that gossip considers alive.
+"""
 
 from __future__ import annotations
 

@@ -106,7 +106,7 @@ Message = Ping | Ack | PingRequest | Nack | Gossip | Sync | Digest | RecordReque
 _KINDS: tuple[type[Any], ...] = get_args(Message)
 _NUMBERS: dict[type[Any], int] = {kind: number for number, kind in enumerate(_KINDS)}
 _WIRE_TYPES: dict[object, type] = {"int": int, "bool": bool, "bytes": bytes, "str": bytes, "tuple[bytes, ...]": list}
-_FIELDS = {kind: [(one.name, _WIRE_TYPES[one.type]) for one in fields(kind)] for kind in _KINDS}
+_FIELDS = {kind: [(field.name, _WIRE_TYPES[field.type]) for field in fields(kind)] for kind in _KINDS}
 
 
 def encode(message: Message) -> bytes:
@@ -122,7 +122,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """Return the message in bytes from a peer. Raises RefusedError; lengths that they only claim take no memory."""
+    """Parse a message from a peer, or raise RefusedError. A length that the bytes only claim allocates no memory."""
     if len(data) > MAX_MESSAGE_BYTES:
         raise RefusedError("oversized", f"a message of {len(data)} bytes, at most {MAX_MESSAGE_BYTES}")
     values = unpack_list(data)
@@ -132,14 +132,18 @@ def decode(data: bytes) -> Message:
     expected = _FIELDS[kind]
     if len(values) != len(expected) + 1:
         raise RefusedError("malformed", f"{kind.__name__} has {len(expected)} fields")
-    read = [_field(kind.__name__, name, of, value) for (name, of), value in zip(expected, values[1:], strict=True)]
-    message: Message = kind(*read)
+    arguments = [
+        _field(kind.__name__, name, wire_type, value)
+        for (name, wire_type), value in zip(expected, values[1:], strict=True)
+    ]
+    message: Message = kind(*arguments)
     return message
 
 
-def _field(kind: str, name: str, of: type, value: object) -> object:
-    if type(value) is not of:
-        raise RefusedError("malformed", f"{kind}.{name} is not of type {of.__name__}")
+def _field(kind: str, name: str, wire_type: type, value: object) -> object:
+    """Check one field of a received message of the class `kind`, and return its value for the dataclass."""
+    if type(value) is not wire_type:
+        raise RefusedError("malformed", f"{kind}.{name} is not of type {wire_type.__name__}")
     if isinstance(value, list):
         return _updates(kind, value)
     if isinstance(value, int) and not 0 <= value < _MAX_INT:
@@ -149,7 +153,8 @@ def _field(kind: str, name: str, of: type, value: object) -> object:
         if len(value) != 32:
             raise RefusedError("malformed", f"{kind}.target is not an identity")
         return value.hex()
-    if isinstance(value, bytes) and len(value) % (DIGEST_ENTRY_BYTES if name == "entries" else 8):
+    item_bytes = DIGEST_ENTRY_BYTES if name == "entries" else 8  # `ids` has 8 bytes for each member
+    if isinstance(value, bytes) and len(value) % item_bytes:
         raise RefusedError("malformed", f"{kind}.{name} is truncated")
     return value
 

@@ -2,6 +2,10 @@
 
 A statement keeps the bytes that were signed, and is passed on unchanged. Only a member itself can sign its record; a
 failure statement names and is signed by its reporter. `StatementSigner` verifies the bytes from peers.
+
+Gossip passes statements through third members, so each must prove who made it. `wire` is a statement as it travels,
+with its signature. A *credential* is the certificate chain that ties a member's key to the run's owner, and a *ticket*
+is an invitation with which a machine certifies its own key.
 """
 
 from __future__ import annotations
@@ -90,7 +94,7 @@ class MemberRecord:
     generation: int
     """The incarnation with which its process began: (peer_id, generation) names one process."""
     incarnation: int
-    """Each record of a member has a higher one than the record before, which it replaces."""
+    """The record's version. Each record of a member has a higher one than the record before, which it replaces."""
     state: MemberState
     version: str
     """Version of its software."""
@@ -101,7 +105,7 @@ class MemberRecord:
     ticket: str = ""
     """Id of the ticket with which it has joined, from its certificate; empty if the owner has invited it directly."""
     devices: str = ""
-    """What its shards compute on, for people; empty until they are built."""
+    """A description of its shards' devices, for display; empty until the shards are built."""
     group: str = ""
     """The site or delegate in its certificate; empty for none."""
 
@@ -247,13 +251,13 @@ class StatementSigner:
 
     def read(self, wire: bytes) -> Statement:
         """Parse and verify a statement. Raises RefusedError."""
-        known = self.cache.get(wire)
-        if known is None:
-            known = self._read(wire)
-            self.cache[wire] = known
+        statement = self.cache.get(wire)
+        if statement is None:
+            statement = self._read(wire)
+            self.cache[wire] = statement
             if len(self.cache) > _MAX_CACHED:
                 self.cache.popitem(last=False)
-        return known
+        return statement
 
     def _read(self, wire: bytes) -> Statement:
         if len(wire) > MAX_STATEMENT_BYTES:
@@ -315,6 +319,7 @@ def unpack_list(data: bytes) -> list[Any]:
 
 
 def _typed(values: list[Any], *types: type) -> list[Any]:
+    """Return the values if they have exactly these types, in this order. Raises RefusedError otherwise."""
     if len(values) != len(types) or any(type(value) is not kind for value, kind in zip(values, types, strict=True)):
         raise RefusedError("malformed", "a field has the wrong type")
     return values
@@ -343,7 +348,9 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
         raise RefusedError("malformed", "devices of a record")
     if len(name) > MAX_NAME or len(version) > MAX_VERSION or len(credential) > MAX_CREDENTIAL:
         raise RefusedError("oversized", "name, version or certificate of a record is too long")
-    if len(addresses) > MAX_ADDRESSES or any(type(one) is not str or len(one) > MAX_ADDRESS for one in addresses):
+    if len(addresses) > MAX_ADDRESSES or any(
+        type(address) is not str or len(address) > MAX_ADDRESS for address in addresses
+    ):
         raise RefusedError("malformed", "addresses of a record")
     if not 0.0 <= throughput < 1e18 or not 0 <= state <= MemberState.LEFT:
         raise RefusedError("malformed", "throughput or state of a record")

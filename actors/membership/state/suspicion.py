@@ -1,5 +1,8 @@
 """How long a suspicion lasts before the member is declared dead.
 
+A member is *suspected* once a probe of it has failed. Each further member whose probe fails is a *confirmation*.
+`FailureDetector` keeps one `Suspicion` for each suspect, and asks for its `duration` whenever the evidence changes.
+
 Lifeguard's rule: the time shrinks from a maximum to a minimum with the logarithm of the confirmations. It differs from
 memberlist in two points. Only a member whose own probe failed declares a death, after one more ping; so the minimum
 need not grow with the mesh. And the time is shorter when the suspect's machine refused the connections of all
@@ -28,6 +31,8 @@ def suspicion_time(profile: MembershipProfile, reporters: int, refused: int, oth
         return profile.refused_suspicion_s
     if needed == 0:
         return profile.suspicion_s
+    # The share grows from 0 without a confirmation to 1 with all that are needed. The time falls accordingly, from
+    # `max_suspicion_factor * suspicion_s` to `suspicion_s`.
     share = math.log(min(reporters - 1, needed) + 1) / math.log(needed + 1)
     return profile.suspicion_s * (profile.max_suspicion_factor - share * (profile.max_suspicion_factor - 1))
 
@@ -62,7 +67,7 @@ class Suspicion:
         self.hinted = False
         """A broken link or another part of the participant supports the suspicion; counts as one confirmation."""
         self.is_node_silent = False
-        """See `NodeSilent`. That is as good as a refused connection."""
+        """The driver reaches no process on the subject's node (`NodeSilent`). Counts like a refused connection."""
         self.subject_informed_at = -math.inf
         """When the subject last got the statement to refute."""
 
@@ -78,4 +83,7 @@ class Suspicion:
         if self.is_node_silent:
             return profile.refused_suspicion_s
         refused = sum(evidence is Evidence.REFUSED for evidence in self.reporters.values())
-        return suspicion_time(profile, max(1, len(self.reporters)) + self.hinted, refused, others)
+        reporters = max(1, len(self.reporters))
+        if self.hinted:
+            reporters += 1
+        return suspicion_time(profile, reporters, refused, others)

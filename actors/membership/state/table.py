@@ -1,4 +1,8 @@
-"""The member table: the newest record of each member, who is dead or has left, and the hash of the view."""
+"""The member table: the newest record of each member, who is dead or has left, and the hash of the view.
+
+A *record* is a member's signed description of itself. Pings carry the *view hash*, so two members notice cheaply that
+their tables differ, and then repair them by push-pull. Every change of the table updates the hash incrementally.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from actors.membership.state.statements import FailureStatement, MemberRecord
 MAX_MEMBERS = 20_000
 """Records kept; further members are refused."""
 BUCKET_PREFIX = b"revoked"
-"""With one more byte, it is the id of a `RevocationBucket`, as long as that of a member in a digest."""
+"""The id of a `RevocationBucket` is this prefix and one more byte: 8 bytes, like a member's id in a digest."""
 _MASK = (1 << 64) - 1
 
 
@@ -72,7 +76,7 @@ class MemberTable:
         self._add_to_hash(record.digest)
 
     def local_left(self, now: float) -> None:
-        """This member left."""
+        """Take this member itself out of the view."""
         self.departed[self.local.peer_id] = DepartedMember(now, self.local.incarnation, None)
         self._add_to_hash(-self.local.digest)
 

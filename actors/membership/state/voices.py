@@ -1,5 +1,9 @@
 """How far members are believed when they declare others dead.
 
+A *verdict* is a signed statement that a member, its *subject*, is dead. A faulty *accuser* could remove healthy members
+with verdicts, so each member has a *voice*: a trust score that halves with every disproved verdict and recovers with
+time. `FailureDetector` probes for itself before it believes a member with a low voice.
+
 A verdict is disproved by two others together: its subject, whose process goes on and publishes a higher incarnation,
 and a third member, who signs that the subject answered it while it was supposed to be silent. Neither alone is enough:
 a process that was paused goes on, too, and a single liar could sign that anybody answered.
@@ -13,8 +17,8 @@ from dataclasses import dataclass, field
 from actors.membership.state.statements import AnswerStatement, FailureStatement
 
 RECOVERY_S = 300.0
-"""A member gets half of what it has lost back after this time. With less, a liar is soon believed again; with more, a
-member with a bad connection is doubted for longer."""
+"""Seconds in which one halving of a voice is undone. With less, a liar is soon believed again; with more, a member with
+a bad connection is doubted for longer."""
 MIN_VOICE = 0.5
 """Below this, others check what a member says before they act on it. One mistake does not suffice."""
 MAX_VERDICTS = 1024
@@ -60,13 +64,13 @@ class Voices:
         return len(case.witnesses) if case is not None else 0
 
     def answered(self, statement: AnswerStatement, now: float) -> str | None:
-        """A member signed that the subject answered it. Returns the accuser if this disproves its verdict."""
+        """Record a witness that the subject has answered. Return the accuser if this disproves its verdict."""
         case = self._case(statement.subject, statement.incarnation)
         case.witnesses.add(statement.reporter)
         return self._judge(case, now)
 
     def refuted(self, verdict: FailureStatement, now: float) -> str | None:
-        """The subject of a verdict published a higher incarnation. Returns the accuser if that disproves it."""
+        """Record that a verdict's subject published a higher incarnation. Return the accuser if that disproves it."""
         case = self._case(verdict.subject, verdict.incarnation)
         case.accuser = verdict.reporter
         case.refuted = True
@@ -79,11 +83,11 @@ class Voices:
         return case
 
     def _judge(self, case: _Case, now: float) -> str | None:
+        """Halve the accuser's voice and return the accuser, if the verdict is refuted and has another witness."""
         if not case.refuted or not case.witnesses - {case.accuser}:
             return None
-        # each verdict counts once
         accuser = case.accuser
-        case.refuted = False
+        case.refuted = False  # so that each verdict counts once
         self._lost[accuser] = self._halvings(accuser, now) + 1, now
         return accuser
 
