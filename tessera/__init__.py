@@ -32,7 +32,7 @@ from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
 from tessera.registry import register
 
 if TYPE_CHECKING:
-    from orchestrator.run.live.model import Answer, LiveModel
+    from tessera.live_model import Answer, LiveModel
 
 __all__ = [
     "Answer",
@@ -68,6 +68,6 @@ def __getattr__(name: str) -> object:
     """Import the types of a live source only for a program that names them, since they need the tokenizers."""
     if name not in ("Answer", "LiveModel"):
         raise AttributeError(f"module 'tessera' has no attribute {name!r}")
-    from orchestrator.run.live import model
+    from tessera import live_model
 
-    return getattr(model, name)
+    return getattr(live_model, name)

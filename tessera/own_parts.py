@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from orchestrator.config.block_checks import check_block
 from orchestrator.config.custom_codec import may_continue, with_custom_codec
@@ -15,9 +15,11 @@ from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
 from orchestrator.data.config import PART
-from orchestrator.run.live.settings import with_live_source
+from sharding.extensions import Hook
 from sharding.parts import is_custom
 from tessera.sources import SourceWriter, written_source
+
+_WITH_LIVE_SOURCE: Hook[Callable[[RunConfig], RunConfig]] = Hook("orchestrator", "live_settings", "with_live_source")
 
 
 def prepared(
@@ -35,7 +37,9 @@ def prepared(
             raise ConfigError(f"data.validation={data.validation} is a live source, but validation needs fixed rows.")
         data = dataclasses.replace(data, validation=str(written))
     config = dataclasses.replace(config, data=data)
-    return with_absolute_paths(with_live_source(config) if data.is_live else config)
+    if data.is_live:
+        config = _WITH_LIVE_SOURCE.require("A live source")(config)
+    return with_absolute_paths(config)
 
 
 def with_parts(config: RunConfig) -> RunConfig:

@@ -54,7 +54,7 @@ def written_source(data: DataConfig) -> Path | None:
 
 
 def _is_live(source: Callable[..., Any]) -> bool:
-    """Whether a source needs an argument, which is the model; see `orchestrator.run.live`."""
+    """Whether a source needs an argument, which is the model; see `live_model.py`."""
     try:
         inspect.signature(source).bind()
     except TypeError:

@@ -17,6 +17,10 @@ from sharding.plan.steering import Steering
 Int32 = npt.NDArray[np.int32]
 
 
+class StaleRowsError(LookupError):
+    """A microbatch has waited so long to be sent that its step is over, and its rows are forgotten."""
+
+
 class TokenSource(Protocol):
     """Samples by microbatch index: a pure function of the run's config.
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from actors.interface.live_rows import StaleRowsError
 from actors.interface.spec import ParticipantSpec
+from actors.interface.token_source import StaleRowsError
 from actors.messaging.registry import BACKGROUND
 from actors.steps.shared.shard_jobs import ChunkOf, Payload, TokensOf
 from actors.transport.wire.deadline import Deadline

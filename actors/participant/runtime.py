@@ -21,7 +21,6 @@ from actors.faults.hook import FaultHook, FaultVictim
 from actors.faults.inject import injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
-from actors.interface.live_rows import OpenLiveRows
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase, Standstill
 from actors.interface.tracebacks import worker_raised
@@ -42,7 +41,6 @@ from actors.participant.event_log import EventLog
 from actors.participant.extension import FoundersWait, ParticipantCrypto, ParticipantExtension, ParticipantParts
 from actors.participant.head_decisions import HeadStore
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.live_source import LiveSource
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_checkpoints import SEALED_STORE
@@ -236,8 +234,6 @@ class ParticipantRuntime:
             machine=machine,
         )
         self.extensions = [extension for make in _EXTENSIONS.all() for extension in make(parts)]
-        if isinstance(spec.tokens, OpenLiveRows):
-            self.extensions.append(LiveSource(parts, spec.tokens.timeout_s))
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
 
 _DOCUMENTS = 16
@@ -128,3 +129,8 @@ def was_validated_on(fingerprint: str, seq_len: int, corpus: str) -> bool:
     trained = data_fingerprint(fingerprint[:_TOKENS], seq_len, 0.0)
     held_out = data_fingerprint(corpus, seq_len, 0.0)
     return any(with_validation(one, held_out) == fingerprint for one in _arrangements(trained))
+
+
+def live_fingerprint(data: DataConfig, tokenizer: str, seq_len: int) -> str:
+    """Return what stands for the rows of a live source in tickets and checkpoints: only its name is known."""
+    return data_fingerprint(corpus_fingerprint(digest(data.source), digest(data.source, tokenizer)), seq_len, 0.0)

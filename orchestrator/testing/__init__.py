@@ -6,7 +6,7 @@ One seed replays a run exactly. From the top down:
     refusals.py       refuses the settings that need processes or Ray
     links.py          turns the section `emulate` into the links and speeds of a world
     churn.py          lets participants join and leave as scheduled
-    live_source.py    lets a live source reach the participants
+    feed.py           lets a live source reach the participants
     faults.py         names the kinds of faults, and reads a user's schedule
     injection.py      lets these faults happen
     world.py          starts, kills and pauses the participants' processes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -26,7 +27,6 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import EXIT_CODES, RunFailedError
-from orchestrator.run.live.feeder import Feeder, RunOverError
 from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.report import (
@@ -45,10 +45,10 @@ from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.testing.churn import WorldChurn
+from orchestrator.testing.feed import LIVE_FEED, Feed
 from orchestrator.testing.home import DOWN, EPOCH, Home
 from orchestrator.testing.injection import RuntimeSchedule
 from orchestrator.testing.links import COMPUTE_S, LAN, SharedSite, connect, patience_s, share, shared_sites
-from orchestrator.testing.live_source import WorldParticipants
 from orchestrator.testing.real_engine import real_engine
 from orchestrator.testing.refusals import check_faults, check_settings, on_one_rank, unplayed_ranks
 from orchestrator.testing.seeded_crypto import SeededCrypto
@@ -217,27 +217,22 @@ class WorldMonitor:
         self._ended_at: float | None = None
         self._stopping: set[object] = set()
         """The processes that were asked to stop."""
-        self._feeder = None
+        self._feed = Feed()
         if config.data.is_live:
-            self._feeder = Feeder(config, WorldParticipants(world, self._advance_for_source), telemetry.report)
+            live_feed = LIVE_FEED.require("A live source")
+            self._feed = live_feed(config, world, telemetry.report, self._advance, self._is_over)
 
     def wait_for_end(self) -> str:
         """Return `finished` or `stopped`. Raises RunFailedError, and what an engine or a process has raised."""
-        feeder = self._feeder
-        try:
+        with closing(self._feed):
             while not self._has_ended():
                 self._advance()
-                if feeder is not None and not self._telemetry.stop_requested:
-                    self._feed(feeder)
-        finally:
-            if feeder is not None:
-                feeder.close()
+                if not self._telemetry.stop_requested:
+                    self._feed.poll()
         self._forward_commits(skip_gaps=True)
         self._forward_status()
-        if feeder is not None and feeder.error is not None:
-            raise feeder.error.__cause__ or RunFailedError(str(feeder.error))
         has_finished = any(polled.phase is RunPhase.FINISHED for polled in self._polled.values())
-        if not (has_finished or (feeder is not None and feeder.has_ended)):
+        if not (self._feed.has_finished_run() or has_finished):
             return "stopped"
         missed = [*self._faults.missing(), *map(str, self._churn.waiting)]
         if missed and not self._telemetry.stop_requested:
@@ -259,27 +254,14 @@ class WorldMonitor:
                 trustee.answer_all()
         if self._telemetry.stop_requested:
             self._stop("stopped by the program that has started it")
-        elif self._feeder is not None and self._feeder.stop_reason:
-            self._stop(self._feeder.stop_reason)
+        elif self._feed.stop_reason:
+            self._stop(self._feed.stop_reason)
         elif self._ended_at is None:
             self._perform_churn()
         self._check_progress()
 
-    def _feed(self, feeder: Feeder) -> None:
-        try:
-            feeder.poll()
-        except RunOverError as over:
-            if over.__cause__ is not None:
-                raise over.__cause__ from None
-
-    def _advance_for_source(self) -> None:
-        """Advance while a live source waits for weights. What ends the run meanwhile is no error of the source."""
-        try:
-            self._advance()
-        except Exception as error:
-            raise RunOverError from error
-        if self._telemetry.stop_requested or self._has_ended():
-            raise RunOverError
+    def _is_over(self) -> bool:
+        return self._telemetry.stop_requested or self._has_ended()
 
     def _watch(self, home: Home, effect: effects.Effect) -> None:
         if isinstance(effect, effects.Compute) and effect.job.purpose is Purpose.TRAIN and effect.job.step > self._step:

@@ -12,7 +12,7 @@ import pytest
 
 import tessera
 import tessera.nn
-from orchestrator.run.live import feeder
+from orchestrator.live_source import feeder
 from tessera import RunError, StopRun, registry
 from tessera.testing import reference, simulate
 from tests.api import plain_grpo
@@ -43,7 +43,7 @@ def test_a_run_that_goes_back_trains_on_the_same_rows_and_a_newcomer_gets_them(r
 
 def test_a_run_that_goes_back_beyond_the_kept_rows_fails_and_says_so(monkeypatch):
     monkeypatch.setattr(feeder, "KEPT_BYTES", 0)
-    for module in ("orchestrator.run.live.feeder", "actors.participant.live_source"):  # or the other stage has them
+    for module in ("orchestrator.live_source.feeder", "actors.live_source.participant"):  # or the other stage has them
         monkeypatch.setattr(f"{module}.STEPS_AHEAD", 1)
     settings = {"layout.replicas": 1, "train.local_snapshot_interval": 3}
     with pytest.raises(RunError, match="gone back to step 4, whose rows the driver no longer has"):
@@ -152,7 +152,7 @@ def test_participants_that_wait_in_vain_for_a_driver_stop_with_a_checkpoint(monk
     tessera.register("source", "own", lambda model: itertools.repeat(counting(ROWS)))
     poll = feeder.Feeder.poll
     monkeypatch.setattr(feeder.Feeder, "poll", lambda self: None if 1 in self._kept else poll(self))
-    monkeypatch.setattr("actors.participant.live_source.DRIVER_GRACE_S", 5.0)
+    monkeypatch.setattr("actors.live_source.participant.DRIVER_GRACE_S", 5.0)
     with pytest.raises(KeyboardInterrupt):  # as for any stop that no callback has asked for
         simulate(CONFIG, PLAIN | {"data.round_timeout_s": 30, "checkpoint.url": "store"})
     assert tessera.load_model("store", commit=2)

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from actors.interface.live_rows import OpenLiveRows
 from actors.interface.token_source import TokenSource, TokenSourceOpener
 from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
@@ -53,6 +52,7 @@ from sharding.extensions import Hook
 from sharding.plan.steering import Steering
 from sharding.train_config import TrainConfig
 
+_OPEN_LIVE_ROWS: Hook[Callable[[str, int, float], TokenSourceOpener]] = Hook("actors", "live_rows", "OpenLiveRows")
 _OPEN_PAIRS: Hook[Callable[[CorpusIds, DataConfig, TrainConfig, FirstSample], CorpusTokens]] = Hook(
     "orchestrator", "pair_tokens", "open_pairs"
 )
@@ -347,7 +347,8 @@ def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
 def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> TokenSourceOpener:
     """Return what opens the corpus in a participant's process."""
     if data.is_live:
-        return OpenLiveRows(data.fingerprint, train.microbatch_size, data.round_timeout_s)
+        open_rows = _OPEN_LIVE_ROWS.require("A live source")
+        return open_rows(data.fingerprint, train.microbatch_size, data.round_timeout_s)
     if data.source != NO_CORPUS:
         return OpenTokens(data, train, begin)
     return OpenSharedTokens(Path(data.kept_tokens), train, begin, data.fingerprint) if data.kept_tokens else _no_tokens

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from actors.interface.tracebacks import shortened
 from orchestrator.config.run_config import ConfigError
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
+_MAX_SENTENCE = 1000
 
 
 class RunFailedError(Exception):
@@ -35,6 +37,14 @@ class RestartNeededError(Exception):
 
 class LaunchFailedError(RestartNeededError):
     """The participants of a restart could not be started on the nodes that were chosen."""
+
+
+class SourceError(Exception):
+    """A live source cannot go on. If it has raised an exception, that is the cause."""
+
+    def __init__(self, sentence: str, trace: str = "") -> None:
+        super().__init__(shortened(sentence, _MAX_SENTENCE))
+        self.trace = shortened(trace)
 
 
 class AlreadyFinishedError(ConfigError):

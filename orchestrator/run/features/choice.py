@@ -14,7 +14,6 @@ from orchestrator.environment.output.working_folder import restore_working_folde
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.extension import RUN_EXTENSIONS, kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.features.live_source import LiveSourceRunner
 from orchestrator.run.features.mirrored_checkpoints import CommonStore, MirroredCheckpoints
 from orchestrator.run.features.profiler_traces import ProfilerTraces
 from orchestrator.run.mirror.collecting import may_keep_on_nodes
@@ -41,8 +40,6 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     if config.telemetry.profile_steps and site.trains:
         yield ProfilerTraces(context)
     yield VoterRemoval(context)
-    if config.data.is_live and site.trains:
-        yield LiveSourceRunner(context)
     is_mirrored = bool(config.checkpoint.copies) if context.has_attached else not context.has_own_cluster
     if is_mirrored and may_keep_on_nodes(config):
         yield MirroredCheckpoints(context)

@@ -24,8 +24,8 @@ from orchestrator.config.tickets import RunData, Settings, Ticket, reachable_add
 from orchestrator.data.config import PART
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
-from orchestrator.run.live.settings import ONLY_OWN_PARTICIPANTS
 from orchestrator.run.participants.guest_store import shared_service, store_settings
+from orchestrator.run.participants.invitations import ONLY_OWN_PARTICIPANTS
 from orchestrator.run.participants.names import checked_person, free_name, participant_names, person_group
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT

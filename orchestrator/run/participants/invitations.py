@@ -21,12 +21,13 @@ from orchestrator.config.roster import DECIDED_BY_DATA, ROSTER, Roster, Sealing,
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import pretrained_settings
 from orchestrator.config.tickets import RunData, Ticket
-from orchestrator.run.live.settings import ONLY_OWN_PARTICIPANTS
 from orchestrator.run.participants.addresses import checked_addresses
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.layer_shares import LayerShares
+
+ONLY_OWN_PARTICIPANTS = "Nobody can be invited to a run with a live source: its rows reach only its own Ray cluster."
 
 
 def invited_addresses(config: RunConfig, addresses: list[str]) -> list[str]:

@@ -24,7 +24,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
 from orchestrator.config.tickets import RunData
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
-from orchestrator.data.fingerprint import difference
+from orchestrator.data.fingerprint import difference, live_fingerprint
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.stored.source_digest import check_complete
@@ -41,7 +41,6 @@ from orchestrator.run.checkpoints.resumed_data import (
     with_earlier_split,
     with_earlier_tokenizer,
 )
-from orchestrator.run.live.settings import live_fingerprint
 from orchestrator.run.local.batch_job import batch_run_id
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.migrations.begun_trainings import earlier_ids_fingerprint, with_former_data

@@ -16,8 +16,7 @@ from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import tokens_opener
 from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.checkpoints.final_checkpoint import say_model
-from orchestrator.run.ending.errors import EXIT_CODES, StopRequestedError
-from orchestrator.run.live.rounds import SourceError
+from orchestrator.run.ending.errors import EXIT_CODES, SourceError, StopRequestedError
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     Watch,
@@ -28,7 +27,7 @@ from orchestrator.run.participants.report import (
     show_scores,
 )
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.run.reference.live_source import ReferenceRows, SourceEndedError
+from orchestrator.run.reference.live_source import REFERENCE_SOURCE, SourceEndedError
 from orchestrator.run.reference.local_steps import run_local_steps
 from orchestrator.run.reference.routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
 from orchestrator.run.reference.training import ReferenceStep, Steered, run_reference
@@ -86,7 +85,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
     """Return the outcome."""
     outcome = "failed"
     failure = ""
-    live = ReferenceRows(config) if config.data.is_live else None
+    live = REFERENCE_SOURCE.require("A live source")(config) if config.data.is_live else None
 
     def on_step(step: ReferenceStep) -> None:
         if step.check is not None:
@@ -136,7 +135,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
         outcome = "stopped"
     finally:
         if live is not None:
-            live.rounds.close()
+            live.close()
         telemetry.finish(outcome, failure)
     return outcome
 

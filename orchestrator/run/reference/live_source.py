@@ -1,15 +1,13 @@
-"""A live source in the reference, where it samples from the one copy of the model."""
+"""What the reference needs of a live source, which an extension runs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable
+from typing import Protocol
 
-import numpy.typing as npt
-
-from actors.interface.live_rows import LiveRows
+from actors.interface.token_source import TokenSource
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.live.rounds import Rounds
+from sharding.extensions import Hook
 from sharding.model.interface import StageModule
 
 
@@ -17,27 +15,14 @@ class SourceEndedError(Exception):
     """The source has no further round, which finishes the training."""
 
 
-class ReferenceRows(LiveRows):
-    """Implements `TokenSource`, and runs the source before each step that has no rows yet."""
-
-    def __init__(self, config: RunConfig) -> None:
-        super().__init__(config.data.fingerprint, config.train.microbatch_size)
-        self.rounds = Rounds(config, self._weights)
-        self._whole: StageModule | None = None
-        self._has_adapters = config.model.lora_rank > 0
+class ReferenceSource(TokenSource, Protocol):
+    """Tokens that are made with the one copy of the model, while it trains."""
 
     def before_step(self, whole: StageModule, step: int) -> None:
         """Get the rows of a step that trains. Raises SourceEndedError and SourceError."""
-        self._whole = whole
-        if step in self.steps:
-            return
-        given = self.rounds.next(step)
-        if given is None:
-            raise SourceEndedError
-        self.steps = dict(enumerate(given.steps, step))
 
-    def _weights(self, commit: int) -> Iterator[tuple[str, npt.NDArray[Any]]]:
-        assert self._whole is not None
-        for name, parameter in self._whole.named_parameters():
-            if parameter.requires_grad or not self._has_adapters:
-                yield name, parameter.detach().float().numpy()
+    def close(self) -> None:
+        """Let the source clean up."""
+
+
+REFERENCE_SOURCE: Hook[Callable[[RunConfig], ReferenceSource]] = Hook("orchestrator", "reference_rows", "ReferenceRows")

@@ -1,4 +1,4 @@
-"""A participant's side of a live source: it takes rows from the driver, and lets that read the newest weights."""
+"""Takes the rows of a live source from the driver, and lets that read the newest weights."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from actors.interface.live_rows import (
+from actors.interface.spec import ParticipantSpec
+from actors.live_source.live_rows import LiveRows
+from actors.live_source.requests import (
     STEPS_AHEAD,
     GiveRows,
-    LiveRows,
     RowsRequest,
     RowsStatus,
     StatusRequest,
     Weights,
     WeightsRequest,
 )
-from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import ParticipantExtension, ParticipantParts
 from actors.shards.extension import PARAMETER, ReadParameters
@@ -35,7 +35,7 @@ DRIVER_GRACE_S = 60.0
 
 
 class LiveSource(ParticipantExtension):
-    """Answers the requests of `actors.interface.live_rows`. `timeout_s` is the time that the source has for a round."""
+    """Answers the driver; see `requests.py`. `timeout_s` is the time that the source has for a round."""
 
     def __init__(self, parts: ParticipantParts, timeout_s: float) -> None:
         self._parts = parts

@@ -12,26 +12,16 @@ from typing import Any
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from actors.interface.live_rows import StepRows
 from actors.interface.token_source import Int32
-from actors.interface.tracebacks import shortened
+from actors.live_source.live_rows import StepRows
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.rows.documents import Numbers, TokenRow
 from orchestrator.data.rows.numbers import IDS, row_values, token_row
-from orchestrator.run.live.model import LiveModel, ReadWeights
+from orchestrator.run.ending.errors import SourceError
 from sharding.columns import Column, columns_of, packed, packed_width
 from sharding.parts import load_part
-
-MAX_SENTENCE = 1000
-
-
-class SourceError(Exception):
-    """A live source cannot go on. If it has raised an exception, that is the cause."""
-
-    def __init__(self, sentence: str, trace: str = "") -> None:
-        super().__init__(shortened(sentence, MAX_SENTENCE))
-        self.trace = shortened(trace)
+from tessera.live_model import LiveModel, ReadWeights
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,8 @@ from typing import Any
 
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import DataConfig
-from orchestrator.data.digest import digest
-from orchestrator.data.fingerprint import corpus_fingerprint, data_fingerprint
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.columns import Column, asked_columns
-
-ONLY_OWN_PARTICIPANTS = "Nobody can be invited to a run with a live source: its rows reach only its own Ray cluster."
 
 
 def with_live_source(config: RunConfig) -> RunConfig:
@@ -74,8 +69,3 @@ def _refusals(config: RunConfig) -> Iterator[str]:
     model = replace(config.model, vocab_size=config.model.vocab_size or 1)  # the tokenizer is not read yet
     if replace(config, model=model).codec_steps.calibrating or model_boundaries(model, config.codec, config.layout):
         yield "on which no codec can be calibrated: choose another codec.name"
-
-
-def live_fingerprint(data: DataConfig, tokenizer: str, seq_len: int) -> str:
-    """Return what stands for the rows of a live source in tickets and checkpoints: only its name is known."""
-    return data_fingerprint(corpus_fingerprint(digest(data.source), digest(data.source, tokenizer)), seq_len, 0.0)

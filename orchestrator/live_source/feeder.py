@@ -14,20 +14,14 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
-from actors.interface.live_rows import (
-    STEPS_AHEAD,
-    GiveRows,
-    RowsRequest,
-    RowsStatus,
-    StatusRequest,
-    StepRows,
-    WeightsRequest,
-)
+from actors.live_source.live_rows import StepRows
+from actors.live_source.requests import STEPS_AHEAD, GiveRows, RowsRequest, RowsStatus, StatusRequest, WeightsRequest
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import RoundGiven, SourceEnded
 from actors.run_events.errors import SourceFailed
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.live.rounds import Rounds, SourceError
+from orchestrator.live_source.rounds import Rounds
+from orchestrator.run.ending.errors import SourceError
 
 KEPT_BYTES = 1 << 29
 """The newest compressed rows that stay in the driver's memory. With less, a run cannot go back as far."""
@@ -46,7 +40,7 @@ class Participants(Protocol):
         """Return the names of all that may answer."""
 
     def ask(self, requests: Mapping[str, object], timeout_s: float) -> dict[str, Any]:
-        """Send each its request of `actors.interface.live_rows`. Return the answers that come in time, without None."""
+        """Send each one of `actors.live_source.requests`. Return the answers that come in time, without None."""
 
     def wait(self) -> None:
         """Let a moment pass, or less if a participant lacks rows. Raises RunOverError."""

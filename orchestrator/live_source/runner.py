@@ -15,15 +15,15 @@ from typing import IO, Any, cast
 import ray
 
 from actors.interface.errors import reason
-from actors.interface.live_rows import StatusRequest
 from actors.interface.status import MeshStatus
+from actors.live_source.requests import StatusRequest
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.ending.errors import RunFailedError
+from orchestrator.live_source.feeder import Feeder, RunOverError
+from orchestrator.live_source.rounds import own_frames
+from orchestrator.run.ending.errors import RunFailedError, SourceError
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.live.feeder import Feeder, RunOverError
-from orchestrator.run.live.rounds import SourceError, own_frames
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.telemetry.records.genesis import Genesis
 
