@@ -30,12 +30,12 @@ from benchmarks.testbed.cluster import bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
 from checkpoint.catalog import newest_good
 from checkpoint.commit import commit, finalize_stage
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION, SealTerms
 from checkpoint.reader import Reader, bytes_needed, open_checkpoint
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part

@@ -30,6 +30,7 @@ from checkpoint.storage.store import Store
 
 TRUST = "trust"
 REQUESTS = f"{TRUST}/requests"
+PROOF = "proof-"
 VERSION = 1
 MAX_BYTES = 4 << 20
 LOG = "log"

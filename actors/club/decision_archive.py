@@ -19,7 +19,7 @@ from pathlib import Path
 import msgpack
 
 from actors.interface.spec import ParticipantSpec
-from actors.participant.stored_proofs import packed, unpacked
+from actors.participant.packed_decisions import packed, unpacked
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import DecisionsNotKept
 from actors.steps.consensus.proof import ProvenDecision

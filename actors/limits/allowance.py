@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from actors.limits.config import LimitsConfig
+from actors.limits.config import LimitsConfig, hours_of
 from checkpoint.storage.atomic_file import atomic_write
 
 # Files in a run's folder: `tessera pause` creates the marker PAUSE; participants count today's bytes in USAGE.
@@ -26,17 +26,6 @@ DISMISSED = "dismissed"
 PAUSED = "it is paused by `tessera pause`, until `tessera resume`"
 INTERVAL_S = 5.0
 """Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""
-
-
-def hours_of(text: str) -> tuple[int, int]:
-    """Return the first hour and the hour at which work ends, both from 0 to 24. Raises ValueError."""
-    begin, dash, end = text.partition("-")
-    if not dash or not (begin.strip().isdecimal() and end.strip().isdecimal()):
-        raise ValueError(f"{text!r} is no time of the day such as 22-7")
-    hours = int(begin), int(end)
-    if max(hours) > 24 or hours[0] % 24 == hours[1] % 24:
-        raise ValueError(f"{text!r} is no time of the day such as 22-7")
-    return hours
 
 
 @dataclass

@@ -38,3 +38,14 @@ class LimitsConfig:
             return 0.0, relay_mbps
         relayed = min(relay_mbps, self.up_mbps / 4)
         return self.up_mbps - relayed, relayed
+
+
+def hours_of(text: str) -> tuple[int, int]:
+    """Return the first hour and the hour at which work ends, both from 0 to 24. Raises ValueError."""
+    begin, dash, end = text.partition("-")
+    if not dash or not (begin.strip().isdecimal() and end.strip().isdecimal()):
+        raise ValueError(f"{text!r} is no time of the day such as 22-7")
+    hours = int(begin), int(end)
+    if max(hours) > 24 or hours[0] % 24 == hours[1] % 24:
+        raise ValueError(f"{text!r} is no time of the day such as 22-7")
+    return hours

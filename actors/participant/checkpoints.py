@@ -9,16 +9,16 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.interface.errors import StoreUnusableError
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
+from actors.participant.manifest_header import ManifestHeader, split_header
 from actors.participant.node_keeping import NodeKeeping
-from actors.participant.sealed_checkpoints import SealedCheckpoints
-from actors.participant.stored_proofs import last_before_gap
+from actors.participant.sealed_checkpoints import SealedCheckpoints, last_provable
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
 from actors.run_events.shares import HoldingsNotRecorded
@@ -34,11 +34,10 @@ from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
-from checkpoint.format.manifest import BOUNDARIES, CHANGES, LOSSES, MAX_CONFIG_CHARACTERS, MIX_START, VERSION, Manifest
+from checkpoint.format.manifest import BOUNDARIES, CHANGES, LOSSES, MIX_START, VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
-from checkpoint.format.strict_json import Fields, JsonObject
 from checkpoint.kept import data_files, metadata_file
 from checkpoint.retention import RetentionPolicy, clean_up_run, recent_catalog, remove_abandoned
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
@@ -61,63 +60,6 @@ _POSITION_NOTES: Hook[Callable[[ParticipantSpec], dict[str, Any]]] = Hook(
     "actors", "participant_hooks", "position_notes"
 )
 """Further entries of a manifest's `data_position`. All who complete a checkpoint must get the same ones."""
-
-
-# What a manifest says beside its receipts, and how a club agrees on that before anybody writes one.
-#
-# A shared store keeps the first manifest. A club's members each write to their own disk, so two of them can complete
-# one checkpoint. There, whoever finalizes stage 0 sends the header with its receipt, and every writer uses that one:
-# the same receipts then give the same bytes, whatever a writer's clock, settings and newest decision are.
-
-HEADER = "header"
-
-
-@dataclass(frozen=True)
-class ManifestHeader:
-    """The fields of a `Manifest` that depend on who writes it, and when."""
-
-    created: int
-    config: str
-    protocol: JsonObject
-    layout: JsonObject
-
-    @classmethod
-    def of(cls, spec: ParticipantSpec, protocol: Mapping[str, Any], now: float) -> ManifestHeader:
-        """Return the header that a participant would write by itself. `now`: seconds since 1970."""
-        layout = {
-            "stages": spec.layout.stages,
-            "zero_stage": spec.local.zero_stage,
-            "local_data_parallel": spec.local.data_parallel,
-            "local_tensor_parallel": spec.local.tensor_parallel,
-        }
-        if spec.local.expert_parallel > 1:
-            layout["local_expert_parallel"] = spec.local.expert_parallel
-        if spec.local.context_parallel > 1:
-            layout["local_context_parallel"] = spec.local.context_parallel
-        return cls(int(now), spec.shareable_config_text or spec.config_text, dict(protocol), layout)
-
-    def attached_to(self, receipt: bytes) -> bytes:
-        """Return the receipt of stage 0 with this header."""
-        return json.dumps(json.loads(receipt) | {HEADER: asdict(self)}).encode()
-
-
-def split_header(receipts: Sequence[bytes]) -> tuple[ManifestHeader | None, Sequence[bytes]]:
-    """Return the header in the receipts of all stages, if there is one, and the receipts without it.
-
-    Raises ValueError if it is malformed.
-    """
-    first = json.loads(receipts[0]) if receipts else None
-    if not isinstance(first, dict) or HEADER not in first:
-        return None, receipts
-    fields = Fields(first.pop(HEADER), "the header of the manifest")
-    header = ManifestHeader(
-        created=fields.integer("created", 0, 1 << 40),
-        config=fields.text("config", MAX_CONFIG_CHARACTERS),
-        protocol=fields.object("protocol"),
-        layout=fields.object("layout"),
-    )
-    fields.done()
-    return header, [json.dumps(first).encode(), *receipts[1:]]
 
 
 @dataclass(eq=False, repr=False)
@@ -462,7 +404,7 @@ def _clean_up(
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         busy.add(spec.checkpoint.resumed)
     if spec.checkpoint.is_sealed:
-        busy.update(last_before_gap(store, spec.run_id))
+        busy.update(last_provable(store, spec.run_id))
     return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), busy, named)
 
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from actors.participant.stored_proofs import packed, unpacked
+from actors.participant.packed_decisions import packed, unpacked
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import DecisionsNotKept
 from actors.steps.consensus.decision import FEW

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Protocol
 
-from actors.participant.stored_proofs import packed, unpacked
+from actors.participant.packed_decisions import packed, unpacked
 from actors.steps.consensus.proof import ProvenDecision
 
 log = logging.getLogger("tessera.participant")

@@ -26,8 +26,8 @@ from actors.keeping.choice import (
 )
 from actors.keeping.keeper import REPAIR_S, Keeper, Scanned, SendChunk, StoreFile
 from actors.keeping.listing import Kind, place_of
+from actors.participant.sealed_checkpoints import last_provable
 from actors.participant.storage.kept_folder import KeptFolder, Spared
-from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
 from actors.steps.consensus.decision import NamedManifest
@@ -330,7 +330,7 @@ class KeepingDriver:
         folder = self._folder
         disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
-        needed = set(last_before_gap(folder.store, self._context.setup.run_id))
+        needed = set(last_provable(folder.store, self._context.setup.run_id))
         needed |= awaiting_consent(folder.store)  # the asker's wish is known only while she is here
         # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
         bests = (one.best for id, one in folder.manifests.items() if id in (run.newest, run.whole))

@@ -68,7 +68,7 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.recovery.transfer_messages import TransferKind, transfer_kind
 from actors.steps.shared import events
 from actors.steps.shared.checkpoint_rules import has_store
-from actors.transport.connections.messages import SOFTWARE
+from actors.transport.connections.version import SOFTWARE
 from sharding.extensions import Hook
 
 log = logging.getLogger("tessera.participant")

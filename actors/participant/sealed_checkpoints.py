@@ -9,7 +9,10 @@ from actors.interface.serve_config import PublishedCheckpoint
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared import effects
+from checkpoint import mailbox
+from checkpoint.encryption import SEALED
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from sharding.extensions import Hook
 
@@ -36,3 +39,11 @@ class SealedCheckpoints(Protocol):
 
 
 SEALED_STORE: Hook[Callable[..., SealedCheckpoints]] = Hook("actors", "sealed_store", "SealedStore")
+_LAST_BEFORE_GAP: Hook[Callable[[Store, str], list[CheckpointId]]] = Hook("actors", "stored_proofs", "last_before_gap")
+
+
+def last_provable(store: Store, run: str) -> list[CheckpointId]:
+    """Return the checkpoint that has to stay because trustees can open no later one yet, if any. Raises StoreError."""
+    if not store.files(mailbox.run_folder(run)):  # a plain run has no proofs
+        return []
+    return _LAST_BEFORE_GAP.require(SEALED)(store, run)

@@ -12,17 +12,10 @@ from typing import Any
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.stored_proofs import (
-    PROOF,
-    StoredProof,
-    as_stored,
-    manifest_text,
-    packed,
-    post_proof,
-    post_views,
-)
+from actors.participant.packed_decisions import packed
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
+from actors.sealing.stored_proofs import StoredProof, as_stored, manifest_text, post_proof, post_views
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared import effects, events
@@ -30,12 +23,13 @@ from actors.steps.shared.checkpoint_rules import has_store, known_manifests
 from actors.steps.shared.step_state import StepContext
 from checkpoint import mailbox
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.kept import WISHES, data_files
 from checkpoint.load import load_named_manifest
+from checkpoint.mailbox import PROOF
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.sealing.stored_keys import load_first_keys, load_keys

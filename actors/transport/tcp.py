@@ -23,8 +23,6 @@ from actors.transport.connections.handshake import NOT_READY, check_hello
 from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import (
     LINK_MESSAGES,
-    PROTOCOL,
-    SOFTWARE,
     Aside,
     Envelope,
     Goodbye,
@@ -41,6 +39,7 @@ from actors.transport.connections.peer_usage import MAX_KEPT, PeerUsage, PeerUsa
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import open_listener
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.dialer import Dialer
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.emulation.shaping import Shape

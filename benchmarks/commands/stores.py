@@ -16,9 +16,9 @@ from benchmarks.commands.terminal import SIZES, Terminal, terminal
 from checkpoint import mailbox
 from checkpoint.catalog import newest_good
 from checkpoint.commit import commit, finalize_stage
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import KeyRequest
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part

@@ -26,7 +26,8 @@ from actors.messaging.registry import build_registry
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.messages import Accepted, DecisionRequest
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello
+from actors.transport.connections.messages import LINK_MESSAGES, Hello
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity

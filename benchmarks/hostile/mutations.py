@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives import serialization
 from actors.membership.state.messages import Sync, encode
 from actors.membership.state.statements import LocalMember, StatementSigner
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello
+from actors.transport.connections.messages import LINK_MESSAGES, Hello
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner

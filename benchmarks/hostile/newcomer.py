@@ -8,7 +8,8 @@ import ssl
 import time
 
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello
+from actors.transport.connections.messages import LINK_MESSAGES, Hello
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context

@@ -29,11 +29,11 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Shard
 from actors.steps.shared import effects, events
 from checkpoint.commit import commit
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load

@@ -24,8 +24,8 @@ from actors.membership.view import state_of
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.receiver import GossipReceiver
 from actors.messaging.registry import build_registry
-from actors.transport.connections.messages import SOFTWARE
 from actors.transport.connections.profile import PROFILES
+from actors.transport.connections.version import SOFTWARE
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.tcp import TcpTransport

@@ -20,6 +20,7 @@ records never reached the store, or were deleted, and it remembers only 1,500 ke
 
 HOOK_MODULES = (
     "checkpoint.sealing.blocks",
+    "checkpoint.sealing.format.keys",
     "checkpoint.sealing.requests",
     "checkpoint.sealing.sealed_writer",
     "checkpoint.sealing.stored_keys",

@@ -10,10 +10,10 @@ from functools import cached_property
 from checkpoint import mailbox
 from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import DIGEST_BYTES, digest
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.names import MAX_COMMIT, MAX_TIMELINE, CheckpointId
 from checkpoint.format.seal import key_name
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.shares import KEY_BYTES, KeySet, Shares
 from checkpoint.storage.store import Store
 

@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from checkpoint import mailbox
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import MAX_LAYERS
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import SealedKey, SealTerms
 from checkpoint.sealing.format.charter import Charter, branches, chain_rank
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.migrations.charters import stored_charters
 from checkpoint.sealing.shares import KeySet, StoredKey, sealed_key
 from checkpoint.storage.store import Store

@@ -13,10 +13,10 @@ from blake3 import blake3
 from Crypto.Protocol.SecretSharing import Shamir
 
 from checkpoint.format.errors import DamagedError, SealedError
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealedKey, SealTerms, commitment, key_name
 from checkpoint.format.strict_json import encode
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 
 KEY_BYTES = 16
 Shares = tuple[bytes, ...]

@@ -19,7 +19,7 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.retry import RetryPolicy
-from checkpoint.storage.s3 import error_code, is_refused_key, renew_key
+from checkpoint.storage.s3_keys import error_code, is_refused_key, renew_key
 from checkpoint.storage.urls import OBJECT_STORES, open_place, open_public_place
 
 Answer = TypeVar("Answer")

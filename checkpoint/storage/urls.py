@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from checkpoint.storage.s3 import SCHEMES, client_options, renew_key
+from checkpoint.storage.s3 import SCHEMES, client_options
+from checkpoint.storage.s3_keys import renew_key
 from checkpoint.storage.written_paths import file_url_path
 
 _WITHOUT_CREDENTIALS: dict[str, dict[str, Any]] = {

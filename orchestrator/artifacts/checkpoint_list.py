@@ -14,13 +14,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import SealTerms
 from checkpoint.kept import is_kept, missing_bytes
-from checkpoint.mailbox import changed_files, run_folder
+from checkpoint.mailbox import PROOF, changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.kept_stores import store_named

@@ -18,6 +18,7 @@ from orchestrator.club.folder.host_record import DECLARED, DEFAULT_ID, FILE, Tra
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.settings import DEFAULTS, asked_settings, first_settings, settings_hash
 from orchestrator.club.succession import NEXT_OWNER, inherited_club, inherited_settings, recorded_cut
+from orchestrator.config.decided import SOURCE, is_decided
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.inherited import as_written, differences, with_codec_name, without_outdated
 from orchestrator.config.loading import given_keys, load, plain_values
@@ -25,7 +26,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments, merged, with_whole_values
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import former_data_defaults, omitted
-from orchestrator.run.participants.run_settings import SOURCE, is_decided
 
 ADMISSION = "checkpoint.admission"
 FIRST_RULE: Admission = "trustees"

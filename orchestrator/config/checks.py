@@ -6,20 +6,20 @@ import bisect
 import dataclasses
 import math
 import re
+from collections.abc import Callable
 from operator import attrgetter
 
 from actors.interface.direct_links import has_direct_links
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
-from actors.limits.allowance import hours_of
+from actors.limits.config import hours_of
 from actors.steps.consensus.decision import REFERENCE
 from actors.steps.consensus.room import RunShape
 from actors.transport.connections.address import check_reachable, split_address, split_optional_port
-from actors.transport.connections.proxy import check_setting
+from actors.transport.connections.proxy_url import check_setting
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.block_checks import check_block
@@ -34,6 +34,7 @@ from orchestrator.data.config import NO_CORPUS, DataConfig
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
 from sharding.config import AVERAGING_BITS, DENSE, ModelConfig
+from sharding.extensions import Hook
 from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 from sharding.plan.steering import History
@@ -44,6 +45,8 @@ _LABEL_KEY = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_LABEL}")
 _LABEL_SELECTOR = re.compile(rf"!?(?:{_LABEL}|in\({_LABEL}(?:, ?{_LABEL})*\))")
 """Ray's syntax for labels. Its own check would cost every command the import of Ray."""
 _RESOURCE_SETTINGS = {"CPU": "ray.cpus_per_shard", "GPU": "ray.gpus_per_shard"}
+_KEY_CHECKS: Hook[Callable[[str], None]] = Hook("checkpoint", "format.keys", "check_public_key")
+"""Without the extension, the start refuses a run with any trustees."""
 
 
 def check(config: RunConfig) -> None:
@@ -196,9 +199,12 @@ def _check_trustees(settings: CheckpointConfig) -> None:
     trustees = settings.trustees
     if len(trustees) > MAX_TRUSTEES or len(set(trustees)) < len(trustees):
         raise ConfigError(f"checkpoint.trustees must have at most {MAX_TRUSTEES} entries, and none twice.")
-    for entry in (one for one in trustees if not KEY_NAME.fullmatch(one)):
+    for entry in trustees:
+        if KEY_NAME.fullmatch(entry):
+            continue
         try:
-            PublicKey.parse(entry)
+            for check_key in _KEY_CHECKS.all():
+                check_key(entry)
         except ValueError as error:
             raise ConfigError(
                 f"checkpoint.trustees: {entry[:24]!r} {error}. Write a list, [a, b], of names or of what `tessera "

@@ -17,6 +17,7 @@ from omegaconf.errors import OmegaConfBaseException
 from checkpoint.storage.written_paths import file_url_path
 from orchestrator.config.dict_configs import plain_settings
 from orchestrator.config.entry_changes import EntryChange, EntryChanges, check_index, split_entry_key
+from orchestrator.config.option_values import read_options
 from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, config_fields, sections, user_settings
@@ -30,17 +31,6 @@ type Given = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
 MISSING = "???"
 """omegaconf's mark for a value that another source has to give."""
-
-TRUTH = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-NOTHING = ("None", "null", "Null", "NULL", "~")
-_DIGITS = r"[0-9]+(?:_[0-9]+)*"
-_INTEGER = re.compile(rf"[+-]?{_DIGITS}")
-_REAL = re.compile(rf"[+-]?(?:{_DIGITS}\.?(?:{_DIGITS})?|\.{_DIGITS})(?:[eE][+-]?[0-9]+)?")
-_INFINITY = re.compile(r"[+-]?\.?inf(?:inity)?", re.IGNORECASE)
-_UNCLEAR_NUMBER = re.compile(r"[+-]?(?:0[0-9_]+|0[xob][0-9a-f_]+|\.?nan|[0-9]+(?:,[0-9]+)+)", re.IGNORECASE)
-_TUPLE = re.compile(r"\([^)]*|\(.*,.*\)|\(\)")
-"""Within braces, YAML cuts a tuple at its first comma."""
-_LONGEST_NUMBER = 400
 
 
 class Verbatim(str):
@@ -184,7 +174,7 @@ def _entry_value(key: str, path: tuple[str, ...], value: Any) -> Any:
     if config_fields()[key].value_type is list:
         check_index(key, path)
     if _is_in_mapping(key, path):
-        return _read_options(".".join([key, *path]), value)
+        return read_options(".".join([key, *path]), value)
     if not dataclasses.is_dataclass(config_fields()[key].entry_type):
         return value
     if len(path) == 1:
@@ -295,7 +285,7 @@ def _mapping(key: str, value: Any) -> Any:
         return value
     if isinstance(value, str) and not value.lstrip().startswith("{"):
         return _read_json(key, value)
-    return _read_options(key, _parsed(key, value) if isinstance(value, str) else value)
+    return read_options(key, _parsed(key, value) if isinstance(value, str) else value)
 
 
 def _read_json(key: str, path: str) -> Any:
@@ -319,73 +309,3 @@ def _parsed(key: str, value: str) -> Any:
             f"{key}={quoted(value)} cannot be read: {error}. Write a list as [a, b] and a section as {{a: 1}}, with "
             "quotes around special characters."
         ) from None
-
-
-# Reads the values in a mapping such as `optimizer.options`, which have no setting that says their type.
-#
-# Only what YAML has without quotes is read. A text in quotes, and every value from Python, stays as it is.
-
-
-def _read_options(place: str, value: Any) -> Any:
-    """Return a value with its numbers, truth values and None. Raises ConfigError for what could mean two things.
-
-    place: names the value for the user, such as `optimizer.options.betas`.
-    """
-    if isinstance(value, dict):
-        found = {}
-        for name, inner in value.items():
-            _check_name(place, name, inner)
-            found[str(name)] = _read_options(f"{place}.{name}", inner)
-        return found
-    if isinstance(value, list):
-        return [_read_options(f"{place}[{index}]", inner) for index, inner in enumerate(value)]
-    if not isinstance(value, Unquoted):
-        return value
-    return _read(place, str(value))
-
-
-def needs_quotes(text: str) -> bool:
-    """Whether a text would not be read as itself without quotes."""
-    try:
-        return _read("", text) is not text
-    except ConfigError:
-        return True
-
-
-def _read(place: str, text: str) -> Any:
-    if "${" in text or len(text) > _LONGEST_NUMBER:  # a reference is read once it is replaced
-        return text
-    if text.lower() in TRUTH:
-        return TRUTH[text.lower()]
-    if text in NOTHING:
-        return None
-    if text.lower() == "none" and not place.startswith("local."):  # in DeepSpeed's settings it is a word
-        raise ConfigError(f"{place}={text} is unclear. Write null for no value, or '{text}' in quotes for the text.")
-    if _TUPLE.fullmatch(text):
-        raise ConfigError(
-            f"{place} begins with a parenthesis, but YAML has no tuples. Write a list as [0.9, 0.95], or a text in "
-            "quotes."
-        )
-    if _UNCLEAR_NUMBER.fullmatch(text):
-        raise ConfigError(
-            f"{place}={quoted(text)} is unclear. Write a number as 10 or 0.5, a list as [1, 2], or a text in quotes."
-        )
-    if _INTEGER.fullmatch(text):
-        return int(text)
-    if _REAL.fullmatch(text):
-        return float(text)
-    if _INFINITY.fullmatch(text):
-        return float(text.replace(".", ""))
-    return text
-
-
-def _check_name(place: str, name: Any, value: Any) -> None:
-    if isinstance(name, Unquoted) and value is None and not name.isidentifier():  # as in {a:1}, {a=1} and {a: 0,5}
-        raise ConfigError(
-            f"{place} has {quoted(str(name))} as a name without a value. Write options as {{a: 0.5, b: [1, 2]}}, with "
-            "a space after each colon."
-        )
-    if not isinstance(name, str) or (isinstance(name, Unquoted) and _REAL.fullmatch(name)):
-        raise ConfigError(
-            f"{place} has the key {quoted(str(name))}, which would arrive as a text. Write it in quotes, or use a list."
-        )

@@ -9,10 +9,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import cache, partial
 from itertools import chain
 from operator import attrgetter
@@ -21,7 +19,7 @@ from typing import Any
 import yaml
 
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS
-from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.checks import check
 from orchestrator.config.derived_defaults import with_default_codec, with_derived_defaults
 from orchestrator.config.entry_changes import EntryChanges
@@ -33,7 +31,6 @@ from orchestrator.config.given import (
     from_mapping,
     from_stored,
     has_reference,
-    needs_quotes,
     verbatim,
 )
 from orchestrator.config.inherited import as_written, plain_settings
@@ -41,6 +38,7 @@ from orchestrator.config.job_files import missing_warnings, upload_warnings
 from orchestrator.config.local_checks import with_fp8_allowed
 from orchestrator.config.named_parts import allow_named, allow_remembered
 from orchestrator.config.new_architecture import with_architecture
+from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_known_splits, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
 from orchestrator.config.roster import invited_roster
@@ -58,9 +56,7 @@ from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.config import tracker_defaults
 from orchestrator.telemetry.records.genesis import settings_hash
 from sharding.config import ModelConfig
-from sharding.plan.presets import PRESETS, adapted_matrices
-from sharding.pretrained.adapters import Adapter, is_adapter_source
-from sharding.pretrained.hub import PretrainedError, is_folder, model_file
+from sharding.plan.presets import PRESETS
 
 MAX_PASSES = 6
 """The most times that a config is composed until its references agree with the values that are derived from them."""
@@ -113,7 +109,7 @@ def load(
     config = with_known_splits(config)
     config = with_fp8_allowed(config, merged(sources))
     check(config)
-    for note in _replaced_by_adapter(config, with_whole_values(merged(sources), defaults)):
+    for note in replaced_by_adapter(config, with_whole_values(merged(sources), defaults)):
         (warn or sys.stderr.write)(f"tessera: warning: {note.sentence}.\n")
     for sentence in (*upload_warnings(_data_sources(config)), *missing_warnings(_inputs(config))):
         (warn or sys.stderr.write)(f"tessera: warning: {sentence}\n")
@@ -429,49 +425,3 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
 def config_hash(config: RunConfig) -> str:
     """Return a hash of the settings that all participants of a run must share."""
     return settings_hash(shared_values(config))
-
-
-# The settings that follow from an adapter which a run continues.
-
-
-def with_adapter(config: RunConfig, given: Given) -> Given:
-    """Return the given settings with those of `model.adapter`, or of an adapter that `model.pretrained` names.
-
-    The adapter's rank, scale and targets win, so that a shipped config can continue any adapter. Raises ConfigError.
-    """
-    model = config.model
-    if model.pretrained_hash and model.max_positions:  # the settings of a run that has begun are complete
-        return given
-    source = model.adapter or (model.pretrained if is_adapter_source(model.pretrained) else "")
-    if not source:
-        return given
-    try:
-        adapter = Adapter(os.path.abspath(os.path.expanduser(source)) if is_folder(source) else source)
-        found = {f"model.{name}": value for name, value in adapter.settings().items()}
-        if model.pretrained in ("", source):
-            found["model.pretrained"], found["model.revision"] = adapter.base()
-        if "data.tokenizer" not in given and model_file(source, "", "tokenizer.json") is not None:
-            found["data.tokenizer"] = source
-    except PretrainedError as error:
-        raise ConfigError(f"model.{'adapter' if model.adapter else 'pretrained'}: {error}") from None
-    if tokens := sorted({*found.pop("model.trained_tokens"), *model.trained_tokens}):
-        found["model.trained_tokens"] = tokens
-    return {**given, **verbatim(found)}
-
-
-def _replaced_by_adapter(config: RunConfig, written: Given) -> Iterator[SettingNotApplied]:
-    """Yield each of the settings that a user has written in whose place the run's adapter has its own value."""
-    model = config.model
-    if not model.adapter or not config.site.trains or config.mesh.has_ticket:
-        return
-    for name in ("lora_rank", "lora_alpha", "lora_targets"):
-        key = f"model.{name}"
-        if key not in written or has_reference(written[key]):
-            continue
-        asked = getattr(typed({key: written[key]}).model, name)
-        is_same = asked == getattr(model, name)
-        if name == "lora_targets":
-            with contextlib.suppress(ValueError):  # the model has no such matrices
-                is_same = adapted_matrices(replace(model, lora_targets=asked)) == adapted_matrices(model)
-        if not is_same:
-            yield SettingNotApplied.of(key, asked, "the adapter that the run continues has that", getattr(model, name))

@@ -20,8 +20,8 @@ from actors.membership.view import Member
 from actors.steps.consensus.committed_view import Voter, founding_text
 from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, is_signed
 from actors.transport.security.succession import Succession
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.names import PARTICIPANT_NAME
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -13,7 +13,6 @@ from actors.steps.open_run.settings import has_flowing_rounds, has_holders, may_
 from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Owner
-from actors.transport.security.vouchers import Delegate
 from checkpoint.format.manifest import Manifest
 from orchestrator.config.extension import ConfigExtension, RunKind, if_given
 from orchestrator.config.job_files import ONLY_A_COPY, check_outside_job
@@ -60,6 +59,8 @@ class OpenRun(RunKind):
 
     def equip_founder(self, config: RunConfig, owner: Owner, folder: Path, number: int) -> None:
         """Each founder's site may keep a door, which hands out tickets as a delegate."""
+        from actors.transport.security.vouchers import Delegate
+
         if not (folder / DOOR).exists():
             Delegate.create(owner, f"{DOOR}{number}", config.run_id, folder / DOOR, separate=True)
 

@@ -16,12 +16,12 @@ from rich.console import Console
 from actors.participant.storage.state_dir import kept_stores
 from checkpoint import mailbox
 from checkpoint.format.errors import CheckpointError
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import OWNER
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.kept import missing_bytes
 from checkpoint.load import load_manifest
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store

@@ -15,15 +15,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
-from actors.participant.stored_proofs import PROOF
 from checkpoint import mailbox
 from checkpoint.format.errors import DamagedError, SealedError, StoreError
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import OWNER, SealTerms
 from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_named_manifest
+from checkpoint.mailbox import PROOF
 from checkpoint.sealing.format.charter import CHARTER
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import (
     WRONG_SHARES,
     Answers,

@@ -16,9 +16,9 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint import mailbox
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import Holding, Holdings
-from checkpoint.format.keys import SECRET_BYTES, PrivateKey
 from checkpoint.format.seal import KEY_NAME, OWNER, SealTerms
 from checkpoint.format.strict_json import MalformedError
+from checkpoint.sealing.format.keys import SECRET_BYTES, PrivateKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import absolute_path

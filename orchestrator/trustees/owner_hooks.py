@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import Any
 
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import OWNER, key_name
 from checkpoint.load import load_manifest
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.artifacts.seals.sealed_run import invited_sealing, readers, stores_of

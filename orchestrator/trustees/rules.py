@@ -10,8 +10,8 @@ from actors.steps.consensus.decision import Decision, NamedManifest
 from actors.steps.shared.stage_assignment import refusal
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import SealTerms
+from checkpoint.sealing.format.keys import PublicKey
 from sharding.plan.layer_shares import LayerShares
 
 

@@ -9,18 +9,18 @@ from dataclasses import replace
 from typing import Protocol
 
 from actors.interface.seal_terms import share_limit
-from actors.participant.stored_proofs import unpacked
+from actors.participant.packed_decisions import unpacked
 from actors.steps.shared.stage_assignment import group_of, holdings_of
 from checkpoint import mailbox
 from checkpoint.format.errors import DamagedError, NoCheckpointError, StoreError
 from checkpoint.format.holdings import Holdings
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.load import load_named_manifest
 from checkpoint.sealing.admissions import Admissions
 from checkpoint.sealing.format.charter import CHARTER, chain_rank
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.resealing import (
     chains_from,

@@ -13,7 +13,7 @@ from functools import cached_property, lru_cache
 from pydantic import TypeAdapter
 
 from actors.interface.serve_config import PublishedCheckpoint, ServeConfig
-from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
+from actors.sealing.stored_proofs import StoredProof, manifest_text, view_prefix
 from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest, RosterUnknownError, restored, roster_for
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
@@ -23,9 +23,10 @@ from checkpoint import mailbox
 from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import DamagedError
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.strict_json import MalformedError
+from checkpoint.mailbox import PROOF
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import checked_name

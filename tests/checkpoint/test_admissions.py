@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PrivateKey
 from checkpoint.sealing.admissions import Admissions
 from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.migrations.approvals import Approval
 from checkpoint.storage.store import Store
 

@@ -13,11 +13,11 @@ from checkpoint import mailbox
 from checkpoint.catalog import CheckpointState, inspect, newest_good
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.format.errors import DamagedError, IncompleteError, SealedError
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
 from checkpoint.reader import open_checkpoint
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.sealing.stored_keys import load_keys

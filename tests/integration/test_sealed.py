@@ -9,13 +9,15 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from actors.participant.stored_proofs import PROOF, StoredProof, packed, unpacked
+from actors.participant.packed_decisions import packed, unpacked
+from actors.sealing.stored_proofs import StoredProof
 from actors.steps.consensus.decision import Decision
 from checkpoint import mailbox
 from checkpoint.catalog import newest_good
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
+from checkpoint.mailbox import PROOF
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 from orchestrator.trustees import actions

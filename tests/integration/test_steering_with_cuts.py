@@ -15,9 +15,9 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import DECLARED_BOX, KEPT
 from checkpoint import mailbox
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import KeyRequest, withdraw
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import hosted_here

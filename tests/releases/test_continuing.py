@@ -12,8 +12,8 @@ import pytest
 from actors.migrations import vote_files
 from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.vote_stamp import VoteStamp
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import OWNER
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.log.head import current_notice
 from orchestrator.run.participants.site_tickets import site_specs

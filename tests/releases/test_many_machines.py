@@ -6,7 +6,7 @@ import json
 
 from pydantic import TypeAdapter
 
-from actors.participant.stored_proofs import StoredProof
+from actors.sealing.stored_proofs import StoredProof
 from actors.transport.security.identity import Owner
 from checkpoint import mailbox
 from checkpoint.storage.store import Store

@@ -18,7 +18,7 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.run_events.driver import SettingChanged
 from actors.shards.storage.part_saver import load_checkpoint
 from actors.steps.rounds.commit_proposal import clip_factor
-from actors.transport.connections.messages import SOFTWARE
+from actors.transport.connections.version import SOFTWARE
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from checkpoint.catalog import catalog

@@ -10,9 +10,9 @@ import pytest
 
 from actors.transport.relays import Relays
 from actors.transport.security.identity import Owner
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals.sealed_run import with_trustees
 from orchestrator.config.loading import load

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.interface.errors import OWN_PACKAGES
-from actors.transport.connections.messages import SOFTWARE
+from actors.transport.connections.version import SOFTWARE
 from actors.transport.security.identity import Identity
 from benchmarks.testbed.loopback_club import loopback_club
 from tests.releases.labs import HOST, LOSSES, RELAY, STOPPED_AFTER, TRAINING, site_folder, unpack_labs

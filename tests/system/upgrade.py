@@ -7,7 +7,7 @@ import os
 import shutil
 
 from actors.interface.errors import OWN_PACKAGES
-from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.version import PROTOCOL
 from benchmarks.testbed.netlab.lab import ROOT
 from tests.system.conftest import STARTUP
 from tests.system.fork_server import ADDRESS
@@ -20,7 +20,7 @@ def next_release(tree):
     for package in (*OWN_PACKAGES, "cluster_configs"):
         shutil.copytree(ROOT / package, tree / package)
     (tree / "tests").symlink_to(ROOT / "tests")  # for its fork server
-    with (tree / "actors/transport/connections/messages.py").open("a") as file:
+    with (tree / "actors/transport/connections/version.py").open("a") as file:
         file.write(f"PROTOCOL = {PROTOCOL + 1}\nSOFTWARE = {NEXT!r}\n")
     return tree
 

@@ -19,8 +19,8 @@ from actors.steps.consensus.timeline import step_of
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import pack, unpack
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.seal import MAX_TRUSTEES
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 
 PREFIX = "tessera-grant1-"
 MAX_GRANT = 4096

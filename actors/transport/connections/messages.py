@@ -9,14 +9,6 @@ from dataclasses import dataclass, field
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 20
-"""Peers connect only if they name the same number. Raise it in each release that changes what they send or compute.
-
-No release has 18: version 0.12.0 has 17, and would accept its neighbour instead of telling its user to upgrade.
-"""
-SOFTWARE = "0.14.0"
-"""Version of the package. It appears in refusals and is not compared."""
-
 LINK_MESSAGES = MessageRegistry()
 
 

@@ -1,1 +1,1 @@
-"""The charter, which the readers of present and of earlier stores share."""
+"""Keys and the charter, which the readers of present and of earlier stores share."""

@@ -23,8 +23,8 @@ from pydantic import TypeAdapter
 
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import MAX_TRUSTEES
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 
 CHARTER = "charter-"

@@ -15,8 +15,8 @@ from pydantic import TypeAdapter
 
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.format.charter import Spans
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 
 APPROVAL = "approval-"

@@ -8,43 +8,36 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import re
 import shutil
-from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
-from importlib import resources
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from checkpoint.storage.urls import local_path
 from orchestrator.artifacts.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
+from orchestrator.artifacts.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
+from orchestrator.artifacts.export.carried_files import carried_files
 from orchestrator.artifacts.export.model_card import loader_of, model_card
 from orchestrator.artifacts.export.modelfile import modelfile
 from orchestrator.artifacts.export.new_folder import ExportError, check_folder, new_folder
-from orchestrator.artifacts.export.safetensors_files import Floats, Weight, row_ranges, write_shards, write_weights
+from orchestrator.artifacts.export.safetensors_files import write_shards, write_weights
 from orchestrator.artifacts.export.saved_model import SavedModel
 from orchestrator.artifacts.export.tokenizer_files import bos_id, gguf_changes_tokens, padding_id, tokenizer_files
+from orchestrator.artifacts.export.trained_rows import with_row_adapters
 from orchestrator.artifacts.export.weights import (
     ORIGINAL,
     adapter_weights,
     model_weights,
     modules_with_rows,
-    saved_tensor,
-    with_row_adapters,
 )
 from orchestrator.artifacts.saved.saved_tokenizer import sentencepiece_of
-from orchestrator.data.corpus.files import MAX_WHOLE
 from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE
-from sharding.codecs.coefficients.normal_levels import normal_levels
-from sharding.codecs.coefficients.table_size import LISTED
 from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.config_file import config_of
-from sharding.pretrained.families import CLASSES, settings_of
-from sharding.pretrained.hub import CONFIG, PretrainedError, is_folder, model_file
-from sharding.pretrained.wrong_files import read_small_file
+from sharding.pretrained.families import settings_of
+from sharding.pretrained.hub import CONFIG
 
 DTYPES = {"auto": "", ORIGINAL: ORIGINAL, "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 SHARD_BYTES = 2_000_000_000
@@ -56,25 +49,6 @@ incorrect."""
 
 PADS_POSITIONS = ("xglm",)
 """These models would also take the padding id for a position, whose vector they erase."""
-
-MODULE = "modeling_tessera"
-MOST_BITS = 7
-
-OF_TOKENIZER = ("tokenizer.model", "vocab.json", "merges.txt", "added_tokens.json")
-"""The tokenizer's files. llama.cpp's converter needs `tokenizer.model`."""
-OF_MODEL = ("LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md")
-"""These are asked for on the Hub. Of a folder, all files with names like the following are taken."""
-_OF_TOKENIZER = re.compile(
-    r"(tokenizer|spiece|sentencepiece.*)\.model.*|vocab\.\w+|merges\.txt|(added_tokens|tekken)\.json|.*\.tiktoken"
-)
-_OF_MODEL = re.compile(
-    r".*(licen[cs]e|notice|copying|copyright|policy|terms).*|.*processor_config\.json", re.IGNORECASE
-)
-_REPLACED = re.compile(
-    r"\..*|.*\.(safetensors|bin|pth?|index\.json)|(adapter_|generation_)?config\.json|special_tokens_map\.json|chat_template\..*"
-)
-"""The export has their content in files of its own."""
-MAX_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
@@ -148,9 +122,9 @@ def export_model(
         weights += list(block.tied_weights(weights))
         texts |= block.files
     if saved.boundaries:
-        weights += _boundary_weights(saved)
-        texts[f"{MODULE}.py"] = _modelling_file(saved)
-    carried = _carried_files(saved, texts)
+        weights += boundary_weights(saved)
+        texts[f"{MODULE}.py"] = modelling_file(saved)
+    carried = carried_files(saved, texts)
     has_pieces = SENTENCEPIECE_FILE in carried.files
     pieces = None if has_pieces else sentencepiece_of(saved.data, saved.tokenizer.tokenizer, saved.store)
     done = 0
@@ -200,7 +174,7 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool, of_block: dict[
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
     if model.is_new_architecture:  # that version has written its config
         tokens["transformers_version"] = f"{model.transformers_version}.0"
-    of_boundaries = _boundary_config(saved) if saved.boundaries else {}
+    of_boundaries = boundary_config(saved) if saved.boundaries else {}
     config = config_of(model, dtype, original) | tokens | of_block | of_boundaries
     padding = model.pad_token_id if 0 <= model.pad_token_id < model.vocab_size else None
     if padding is None and model.is_new_architecture:
@@ -257,103 +231,3 @@ def _target_modules(model: ModelConfig) -> list[str]:
 def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
     theirs = {"rope_scaling": "none"} | settings_of(original)
     return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))
-
-
-# What an export needs if `transform` has made its boundaries a part of the model: a modelling file, and its tables.
-
-
-def _modelling_file(saved: SavedModel) -> str:
-    """Return the source of the module. It is a template here, because Tessera does not depend on transformers."""
-    source = resources.files(__package__).joinpath(f"{MODULE}.py.txt").read_text()
-    if saved.model.block:
-        return source.replace("from transformers import", "from .modeling_block import").replace("Llama", "Block")
-    return source.replace("Llama", CLASSES[saved.model.family].removesuffix("ForCausalLM"))
-
-
-def _boundary_config(saved: SavedModel) -> dict[str, Any]:
-    """Return the entries of config.json. With a type of its own, no program mistakes the model for a plain one."""
-    model = saved.model
-    has_exact_angles = not (model.is_pretrained or model.block) and model.rope_scaling == "none"
-    return {
-        "architectures": ["TesseraForCausalLM"],
-        "model_type": "tessera",
-        "auto_map": {"AutoConfig": f"{MODULE}.TesseraConfig", "AutoModelForCausalLM": f"{MODULE}.TesseraForCausalLM"},
-        "boundaries": [{"layer": layer, "kept": one.kept, "bits": one.bits} for layer, one in saved.boundaries.items()],
-        "boundary_rounding": True,
-        "exact_rope_theta": model.rope_theta if has_exact_angles else None,
-    }
-
-
-def _boundary_weights(saved: SavedModel) -> list[Weight]:
-    """Return what each boundary has learned, and the levels that it rounds to. Raises CheckpointError."""
-    rows = 2 * (min(saved.model.vocab_size, LISTED) + 1)
-    weights = []
-    thresholds, levels = _levels()
-    for number, (layer, format_) in enumerate(saved.boundaries.items()):
-        name = f"optimizer.codec.after.{layer}.forward"
-        kept = format_.kept
-        state = np.concatenate([*saved_tensor(saved, name, ((rows + kept) * kept,))]).reshape(-1, kept)
-        basis = state[rows:] if state[rows:].any() else np.eye(kept, dtype=np.float32)
-        tables = {"table": state[:rows], "basis": basis, "thresholds": thresholds, "levels": levels}
-        weights += [_weight(f"boundaries.{number}.{kind}", values) for kind, values in tables.items()]
-    return weights
-
-
-def _levels() -> tuple[Floats, Floats]:
-    """Return thresholds and values of the codes, those of b bits from place 2^b on."""
-    thresholds, levels = np.zeros((2, 2 << MOST_BITS), np.float32)
-    for bits in range(1, MOST_BITS + 1):
-        best = normal_levels(bits)
-        first = 1 << bits
-        thresholds[first : 2 * first - 1] = best.thresholds
-        levels[first : 2 * first] = np.array(best.levels, np.float32) / np.float32(1 - best.error)
-    return thresholds, levels
-
-
-def _weight(name: str, values: Floats) -> Weight:
-    return Weight(name, values.shape, "float32", lambda: (values[r.start : r.stop] for r in row_ranges(values.shape)))
-
-
-# The files of the pretrained model that training has not changed, and that an export therefore keeps.
-
-
-@dataclass
-class Carried:
-    """What an export takes from the pretrained model."""
-
-    files: dict[str, Path] = field(default_factory=dict)
-    left_out: list[str] = field(default_factory=list)
-    """The names of the files that it does not take."""
-
-
-def _carried_files(saved: SavedModel, written: Collection[str]) -> Carried:
-    """Return the files to copy beside those that are `written`."""
-    found = Carried()
-    base = saved.base
-    if base is None:
-        return found
-    try:
-        has_tokenizer = _has_vocabulary(saved, model_file(base.pretrained, base.revision, "tokenizer.json"))
-        names = [*OF_MODEL, *OF_TOKENIZER, "preprocessor_config.json", "processor_config.json"]
-        if is_folder(base.pretrained):
-            names = sorted(path.name for path in Path(base.pretrained).expanduser().iterdir())
-        for name in (name for name in names if name not in written and not _REPLACED.fullmatch(name)):
-            if (path := model_file(base.pretrained, base.revision, name)) is None:
-                continue
-            is_wanted = _OF_MODEL.fullmatch(name) or (has_tokenizer and _OF_TOKENIZER.fullmatch(name))
-            if is_wanted and path.stat().st_size <= MAX_BYTES:
-                found.files[name] = path
-            else:
-                found.left_out.append(name)
-    except PretrainedError, OSError:
-        found.left_out.append("any licence and tokenizer.model, which could not be fetched")
-    return found
-
-
-def _has_vocabulary(saved: SavedModel, definition: Path | None) -> bool:
-    """Whether the run's tokenizer has the learned vocabulary of this tokenizer.json, which other files repeat."""
-    try:
-        own = json.loads(saved.tokenizer.tokenizer.dump())["model"]["vocab"]
-        return definition is not None and own == json.loads(read_small_file(definition, MAX_WHOLE))["model"]["vocab"]
-    except ValueError, LookupError, TypeError:
-        return False

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 
 from actors.participant.storage.state_dir import NOTICE
-from actors.participant.stored_proofs import StoredProof, view_prefix
+from actors.sealing.stored_proofs import StoredProof, view_prefix
 from actors.steps.shared.stage_assignment import group_of
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holdings

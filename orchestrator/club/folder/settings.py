@@ -20,6 +20,7 @@ from orchestrator.club.folder.state_disk import make_kept_folder
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.club.trustees.choice import check_hosted_trustees
+from orchestrator.config.decided import is_decided
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.pretrained import with_known_splits
@@ -28,7 +29,7 @@ from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.inference.evaluation.scheduled import check_tasks
 from orchestrator.migrations.stored_settings import completed, omitted
-from orchestrator.run.participants.run_settings import flat, is_decided, may_share, shared_meaning
+from orchestrator.run.participants.run_settings import flat, may_share, shared_meaning
 from sharding.generic.version import requirement
 from sharding.local_config import TRAINING_SPLITS
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE

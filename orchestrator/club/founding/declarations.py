@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, is_signed
-from checkpoint.format.keys import PublicKey
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.config.run_config import ConfigError

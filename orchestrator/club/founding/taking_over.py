@@ -25,13 +25,13 @@ from orchestrator.club.people.governance import Governance, request_lines
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.club.succession import NEXT_OWNER, is_succeeded, make_host, only_take_over
 from orchestrator.club.system import System
+from orchestrator.config.decided import is_decided
 from orchestrator.config.loading import chosen_values, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import resolved_keys
 from orchestrator.config.sources import from_arguments
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.founding import founding_signature
-from orchestrator.run.participants.run_settings import is_decided
 
 
 def take_over_cuts(

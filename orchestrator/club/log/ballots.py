@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from checkpoint.format.keys import PrivateKey, PublicKey
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from orchestrator.club.log.changes import Entry
 from orchestrator.club.log.messages import NO_BALLOT, Ballot, Promise, Vote
 from orchestrator.club.log.rules import NotReadyError, fold

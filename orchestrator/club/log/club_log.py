@@ -10,7 +10,7 @@ from pathlib import Path
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity
 from checkpoint import mailbox
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.club.log.changes import Intention, Signature, Word
 from orchestrator.club.log.messages import Inbox, Message, Statement, post

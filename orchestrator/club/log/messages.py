@@ -24,8 +24,8 @@ from pydantic import Field, TypeAdapter
 
 from actors.transport.security.identity import Identity, is_signed
 from checkpoint import mailbox
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.format.charter import valid_signers, vote_text
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.log.changes import Entry, Intention, Signature
 

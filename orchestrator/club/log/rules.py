@@ -12,11 +12,11 @@ from dataclasses import replace
 from functools import lru_cache
 
 from actors.transport.security.identity import is_signed
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.seal import MAX_TRUSTEES
 from checkpoint.mailbox import LIFETIME
 from checkpoint.sealing.admissions import spans_of
 from checkpoint.sealing.format.charter import Charter, Seat, Spans, machine_code
+from checkpoint.sealing.format.keys import PublicKey
 from orchestrator.club.formats.charters import obeys, trustee_name
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, VersionState, version_of

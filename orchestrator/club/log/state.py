@@ -10,8 +10,8 @@ from blake3 import blake3
 from pydantic import Field, TypeAdapter
 
 from actors.club.agreed_file import Agreed
-from checkpoint.format.keys import PublicKey
 from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.format.keys import PublicKey
 from orchestrator.club.formats.labs import LabsPlan
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Source, Version

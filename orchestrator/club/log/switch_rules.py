@@ -9,11 +9,11 @@ from dataclasses import replace
 
 from actors.steps.consensus.committed_view import founding_text
 from actors.transport.security.identity import authority_id, is_signed
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import OWNER
 from checkpoint.sealing.admissions import spans_of
 from checkpoint.sealing.format.charter import Charter, Seat
+from checkpoint.sealing.format.keys import PublicKey
 from orchestrator.club.formats.charters import charter_settings
 from orchestrator.club.formats.labs import LabsPlan, SignedCut
 from orchestrator.club.formats.notice import OF_A_START, CutStart, Notice

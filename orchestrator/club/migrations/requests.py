@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from checkpoint import mailbox
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PublicKey
 from checkpoint.sealing.admissions import Admissions
 from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.migrations.charters import signed_charters
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import with_charter

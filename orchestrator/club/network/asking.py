@@ -11,8 +11,9 @@ from typing import TypeVar
 from actors.nat.tunnel.client import exchange_letters
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello
+from actors.transport.connections.messages import LINK_MESSAGES, Hello
 from actors.transport.connections.sockets import dial_blocking
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context, peer_id_of

@@ -17,9 +17,9 @@ from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.schema import MessageRegistry
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.format.keys import PublicKey
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.formats.notice import Application, Correction, Notice
 from orchestrator.club.life import events as life

@@ -23,7 +23,7 @@ from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity, is_signed
 from actors.unpacking import unpack_untrusted
 from checkpoint import mailbox
-from checkpoint.format.keys import PrivateKey, PublicKey
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.moved_relay import present_relays

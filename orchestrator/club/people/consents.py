@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
-from checkpoint.format.keys import PublicKey
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import RunConfig

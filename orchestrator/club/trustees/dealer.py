@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from checkpoint import mailbox
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError, StoreError
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.sealing.format.charter import Charter
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.resealing import (
     Dealing,

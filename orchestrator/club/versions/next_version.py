@@ -25,6 +25,7 @@ from orchestrator.club.versions.learned_rows import with_replay, without_replay
 from orchestrator.club.versions.version_data import empty_data_folder, keep_data, with_club_validation
 from orchestrator.club.versions.version_sources import Accepted, with_contributions
 from orchestrator.config.checks import check
+from orchestrator.config.decided import is_decided
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -36,7 +37,7 @@ from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
 from orchestrator.run.checkpoints.carried_over import saved_run, with_earlier_holdout
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.participants.run_settings import flat, is_decided
+from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
 from orchestrator.run.preparation.left_out import with_left_out
 from orchestrator.run.preparation.resolve import resolve_data

@@ -6,7 +6,7 @@ import platform
 from functools import cache
 from importlib import metadata
 
-from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.version import PROTOCOL
 
 VERSION = "0.14.0"
 """Tessera's own version. pyproject.toml reads it from here."""

@@ -25,7 +25,7 @@ from actors.inference.serving_setup import score_rules
 from actors.interface.spec import ParticipantSections
 from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.evaluations import Figure, add_figures

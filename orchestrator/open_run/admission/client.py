@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import connect_blocking
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.security.identity import Identity
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import (

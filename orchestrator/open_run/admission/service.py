@@ -21,8 +21,8 @@ from actors.membership.state.statements import revocation
 from actors.participant.storage.state_dir import DOOR, owner_folder_at
 from actors.steps.consensus.contributors import MachineName, public_name
 from actors.transport.connections.address import is_loopback, join_address, split_address, split_optional_port
-from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import lan_host
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -8,7 +8,8 @@ from urllib.parse import quote
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
-from checkpoint.storage.s3 import SCHEMES, S3Service, error_code
+from checkpoint.storage.s3 import SCHEMES, S3Service
+from checkpoint.storage.s3_keys import error_code
 from checkpoint.storage.store import Store
 from checkpoint.storage.written_paths import file_url_path
 

@@ -11,7 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from actors.transport.connections.proxy import means_no_proxy, use_proxy
+from actors.transport.connections.proxy import use_proxy
+from actors.transport.connections.proxy_url import means_no_proxy
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.device_proof import check_own_devices

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 
 from actors.transport.connections.address import is_loopback, split_address
 from actors.transport.connections.handshake import needed_version
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, Refusal
 from actors.transport.connections.proxy import ProxyError, own_ways
 from actors.transport.connections.sockets import dial_blocking, last_way, own_addresses
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.gossip.access_link import FRAME_BYTES
 from actors.transport.gossip.gossip_connection import MAX_FRAME, FrameKind
 from actors.transport.security.identity import Identity

@@ -19,7 +19,8 @@ import psutil
 from packaging.requirements import Requirement
 
 from actors.participant.storage.state_dir import state_folder
-from actors.transport.connections.proxy import PROXY_S, VARIABLES, Proxy, means_no_proxy, own_ways, variable
+from actors.transport.connections.proxy import PROXY_S, VARIABLES, Proxy, own_ways, variable
+from actors.transport.connections.proxy_url import means_no_proxy
 from actors.transport.connections.sockets import own_addresses
 from checkpoint.storage.free_space import WINDOWS_DRIVE, free_bytes
 from checkpoint.storage.written_paths import UnusableFolderError

@@ -31,6 +31,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
 from checkpoint.format.errors import StoreError
+from orchestrator.config.decided import SOURCE
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.home_threads import with_most_cores
@@ -45,7 +46,7 @@ from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.doctor.reachability import reachable
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, names_s3
-from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source
+from orchestrator.run.participants.run_settings import check_free, may_share, shared_meaning, with_own_source
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 from sharding.extensions import Hook

@@ -10,15 +10,13 @@ from typing import Any
 
 import yaml
 
-from actors.interface.serve_config import SHARED_SERVE_SETTINGS
-from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
+from orchestrator.config.decided import ADAPTER, SOURCE, is_decided
+from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, TEMPLATE_ENDINGS, is_hub_name
 from orchestrator.migrations.stored_settings import as_hashed, completed, omitted
 from sharding.pretrained.hub import HUB_NAME, is_model_source
 
-DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus", "shares")
-"""Sections that belong to the run as a whole."""
 LOCAL = (
     "data.cache",
     "data.kept_tokens",
@@ -32,21 +30,6 @@ LOCAL = (
 )
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
-_CARRIED_OVER = ("checkpoint.resumed_losses", "checkpoint.continued", "checkpoint.spared")
-"""What a resumed run takes over without signing it."""
-DECIDED = (
-    *_CARRIED_OVER,
-    "mesh.profile",
-    "mesh.hosted",
-    "mesh.common_start_s",
-    *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS),
-    *(f"serve.{name}" for name in SHARED_SERVE_SETTINGS),
-)
-SOURCE = ("model.pretrained", "model.revision", "model.config")
-"""Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides. In the
-place of `model.config`, `model.architecture` travels."""
-ADAPTER = "model.adapter"
-"""The same holds for an adapter, with `model.adapter_hash`."""
 BLOCK_OPTIONS = "model.block_options"
 MAPPINGS = (
     BLOCK_OPTIONS,
@@ -64,11 +47,6 @@ def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
             yield from flat(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
-
-
-def is_decided(key: str) -> bool:
-    """Whether the run as a whole decides a setting, so that nobody who joins can change it."""
-    return (key.partition(".")[0] in DECIDED_SECTIONS and key not in (*SOURCE, ADAPTER)) or key in DECIDED
 
 
 def shared_settings(config_text: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.custom_schedule import unused_arguments
+from orchestrator.config.decided import is_decided
 from orchestrator.config.extension import CONFIG_EXTENSIONS, if_given
 from orchestrator.config.fine_tuning import warmup_steps
 from orchestrator.config.local_checks import variants
@@ -21,7 +22,6 @@ from orchestrator.config.unset import RANKS
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.samples.description import DataDescription
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.run.participants.run_settings import is_decided
 from orchestrator.run.preparation.config_notes import unused_in_config
 from sharding.architecture import ALL_LINEAR
 from sharding.codecs.formats import UNCALIBRATED_RATIO, codec_method, sent_channels

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.limits.allowance import PAUSE, USAGE, Allowance, hours_of
-from actors.limits.config import LimitsConfig
+from actors.limits.allowance import PAUSE, USAGE, Allowance
+from actors.limits.config import LimitsConfig, hours_of
 
 
 def at(hour: int, day: int = 17) -> datetime:

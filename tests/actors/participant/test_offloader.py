@@ -3,8 +3,8 @@
 import asyncio
 import threading
 
-from actors.participant import step_driver
-from actors.participant.step_driver import Offloader
+from actors.participant import offloader
+from actors.participant.offloader import Offloader
 from actors.steps.shared.effects import Offload
 
 DEADLINE_S = 30.0
@@ -29,7 +29,7 @@ def answers_to(*works):
 
 
 def test_each_core_works_on_another_chunk_and_none_in_the_event_loop(monkeypatch):
-    monkeypatch.setattr(step_driver, "usable_cores", lambda: 4)
+    monkeypatch.setattr(offloader, "usable_cores", lambda: 4)
     all_at_work = threading.Barrier(4, timeout=DEADLINE_S)
 
     def work():
@@ -42,7 +42,7 @@ def test_each_core_works_on_another_chunk_and_none_in_the_event_loop(monkeypatch
 
 
 def test_answers_keep_the_order_of_the_effects(monkeypatch):
-    monkeypatch.setattr(step_driver, "usable_cores", lambda: 2)
+    monkeypatch.setattr(offloader, "usable_cores", lambda: 2)
     last_has_run = threading.Event()
     told = answers_to(lambda: last_has_run.wait(DEADLINE_S), lambda: "second", last_has_run.set)
     assert [(event.number, event.result) for event, _ in told] == [(0, True), (1, "second"), (2, None)]

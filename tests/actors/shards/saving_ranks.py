@@ -28,13 +28,13 @@ from actors.steps.shared import effects
 from checkpoint import joint_part
 from checkpoint.commit import commit
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
 from checkpoint.load import load_manifest
 from checkpoint.part_writer import WriteSizes
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.states import joint_state_file
 from checkpoint.states.state_file import write_state

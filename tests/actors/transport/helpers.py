@@ -11,8 +11,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from unittest import mock
 
-from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.profile import LinkProfile
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.emulation.shaping import Shape
 from actors.transport.links.link import PeerLink
 from actors.transport.security.identity import Identity, Owner

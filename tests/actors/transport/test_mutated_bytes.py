@@ -20,7 +20,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from actors.messaging.registry import build_registry, message_classes
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello, LinkAck, LinkPing
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, LinkAck, LinkPing
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.frame import build

@@ -15,7 +15,8 @@ import pytest
 
 from actors.transport.connections.acceptor import MAX_SILENT
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, LinkPing, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, LinkPing, Refusal
+from actors.transport.connections.version import PROTOCOL, SOFTWARE
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
 from actors.transport.wire.frame import MAGIC, PREFIX, build

@@ -11,13 +11,13 @@ import pytest
 
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.commit import commit, finalize_stage
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import part_of
 from checkpoint.part_writer import WriteSizes
 from checkpoint.reader import bytes_needed, open_checkpoint
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part

@@ -13,9 +13,9 @@ from actors.participant.storage.stable_storage import has_begun
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import DAYS, Identity
 from actors.transport.security.vouchers import Voucher, holder_of, install_renewal, read_chain, renewal_for
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.names import WRITER_NAME, ascii_name
 from checkpoint.format.seal import OWNER
+from checkpoint.sealing.format.keys import PublicKey
 from orchestrator.audit.verification.people import people_of
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training

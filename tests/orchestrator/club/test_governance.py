@@ -15,11 +15,11 @@ from actors.keeping.listing import HANDED_OVER, LEAVING
 from actors.transport.security.identity import Identity
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holding
-from checkpoint.format.keys import PrivateKey
 from checkpoint.load import load_manifest
 from checkpoint.sealing import resealing
 from checkpoint.sealing.admissions import Applicant
 from checkpoint.sealing.format.charter import CHARTER, Charter, followed, machine_code
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.migrations.charters import CONSENT, stored_charters
 from checkpoint.sealing.stored_keys import load_first_keys, load_keys
 from checkpoint.storage.holding_marks import marks_of, write_marks

@@ -7,9 +7,9 @@ import pytest
 from actors.participant.storage.state_dir import KEPT
 from checkpoint import mailbox
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import end_wishes, wish_for
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.requests import KeyRequest
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from checkpoint.format.holdings import Holding, Holdings
-from checkpoint.format.keys import PrivateKey
 from checkpoint.mailbox import LIFETIME
 from checkpoint.sealing.format.charter import Charter, Seat, followed, machine_code
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.bundles import Bundle
 from orchestrator.club.formats.versions import Version, VersionState
 from orchestrator.club.log import changes as log

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
 from checkpoint.sealing.format.charter import Seat
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log import changes as log

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from actors.participant.stored_proofs import as_stored, post_views
+from actors.sealing.stored_proofs import as_stored, post_views
 from checkpoint import mailbox
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.trustees import stored_runs

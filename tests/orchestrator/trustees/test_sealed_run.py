@@ -13,8 +13,8 @@ import pytest
 
 from actors.interface.errors import CannotStartError
 from actors.participant.storage.stable_storage import BEGAN
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals import sealed_run
 from orchestrator.artifacts.seals.sealed_run import announce, readers, without_driver

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.keys import PrivateKey
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.run.checkpoints.resume import resolve_checkpoint

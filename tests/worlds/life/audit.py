@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from checkpoint.format.keys import PrivateKey, PublicKey
 from checkpoint.load import load_named_manifest
+from checkpoint.sealing.format.keys import PrivateKey, PublicKey
 from checkpoint.sealing.stored_keys import load_keys
 from orchestrator.audit.shares import stored_runs
 from orchestrator.audit.shares.division import shares_of

@@ -20,7 +20,7 @@ from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
 from checkpoint.format.hashing import digest
-from checkpoint.format.keys import PublicKey
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
 from orchestrator.trustees.service import Trustee
@@ -75,7 +75,7 @@ def _keys(seed: int) -> Replacements:
 
     return {
         f"{SECURITY}.identity.VerifyKey": lambda key: SimpleNamespace(verify=partial(verify, key)),
-        "checkpoint.format.keys.PublicKey.has_signed": cache(PublicKey.has_signed),
+        "checkpoint.sealing.format.keys.PublicKey.has_signed": cache(PublicKey.has_signed),
         "secrets.token_bytes": rng.randbytes,
         "cryptography.x509.random_serial_number": lambda: rng.getrandbits(150) | 1 << 150,
         f"{Ed25519PrivateKey.__module__}.Ed25519PrivateKey.generate": (

@@ -30,7 +30,7 @@ class _RepeatableSuite:
 def repeatable_sealing(seed: int) -> Iterator[None]:
     """Split keys and encrypt key shares as a function of the seed while the block lasts."""
     with (
-        patch("checkpoint.format.keys.SUITE", _RepeatableSuite()),
+        patch("checkpoint.sealing.format.keys.SUITE", _RepeatableSuite()),
         patch("Crypto.Protocol.SecretSharing.rng", random.Random(f"key shares {seed}").randbytes),
     ):
         yield

@@ -17,9 +17,9 @@ from actors.run_events.checks import WorkDisputed
 from actors.steps.shared import effects
 from actors.steps.shared.setup import StepSetup
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.format.keys import PrivateKey
 from checkpoint.sealing.admissions import spans_of
 from checkpoint.sealing.format.charter import machine_code
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.sealing.migrations.approvals import Approval
 from checkpoint.storage.store import Store
 from orchestrator.testing.faults import WorldFault

@@ -17,9 +17,9 @@ from actors.interface.status import RunPhase
 from actors.participant.storage.state_dir import KEPT
 from actors.steps.consensus.decision import Decision
 from checkpoint.catalog import CheckpointState, catalog
-from checkpoint.format.keys import PublicKey
 from checkpoint.format.manifest import Manifest
 from checkpoint.kept import missing_bytes
+from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.settings import DEFAULTS, KEEPERS, kept_url
 from orchestrator.club.formats.charters import with_charter

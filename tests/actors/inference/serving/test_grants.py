@@ -13,7 +13,7 @@ from actors.inference.serving.grants import Grant, ScoreRules
 from actors.inference.serving.requests import Reason, Request
 from actors.inference.serving_driver import StoredSpentScores
 from actors.interface.config import MeshConfig
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from tests.actors.inference.serving.world import World
 
 ADA, BO, CY, STRANGER = map(PrivateKey, ("ada", "bo", "cy", "ada"))

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.profile import LinkProfile
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.gossip_links import GossipLinks
 from actors.transport.security.identity import Owner

@@ -8,7 +8,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
-from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.gossip.gossip_links import MAX_OVER_LINK, MAX_QUEUED

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, Refusal
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.gossip.gossip_connection import MAX_FRAME, FrameKind
 from actors.transport.security.identity import Owner
 from actors.transport.security.tls import client_context

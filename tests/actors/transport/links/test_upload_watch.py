@@ -11,7 +11,7 @@ import pytest
 from actors.transport.connections.sockets import SendState, send_state
 from actors.transport.links import lane
 from actors.transport.links.busy_time import LineTime
-from actors.transport.links.lane import SAMPLE_S, UploadWatch
+from actors.transport.links.upload_watch import SAMPLE_S, UploadWatch
 from tests.actors.transport.helpers import TIMEOUT_S, BackgroundBulk, Bulk, close, pair, soon
 from tests.actors.transport.links.test_uplink_scheduler import FakeClock
 

@@ -13,7 +13,7 @@ import pytest
 
 from actors.club.decision_archive import PENDING, DecisionArchive, pages_of, publish, write_page
 from actors.participant.decision_history import DecisionHistory
-from actors.participant.stored_proofs import packed
+from actors.participant.packed_decisions import packed
 from actors.steps.consensus.decision import Decision
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main

@@ -18,7 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from actors.transport.connections.address import join_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, Refusal
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security import identity as identities
 from actors.transport.security.credentials import RunCrypto

@@ -7,7 +7,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, RunPhase
 from actors.participant.storage.state_dir import owner_folder
-from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.version import PROTOCOL
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.open_run.admission import preflight

@@ -11,7 +11,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
 from actors.participant.storage.state_dir import owner_folder
-from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.version import PROTOCOL
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load

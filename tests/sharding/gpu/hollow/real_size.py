@@ -17,7 +17,7 @@ import numpy as np
 
 from actors.shards.memory_fit import most_in_flight, participant_memory
 from actors.steps.shared import effects
-from checkpoint.format.keys import PrivateKey
+from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec

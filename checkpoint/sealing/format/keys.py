@@ -93,3 +93,8 @@ class PrivateKey:
     def sign(self, body: bytes) -> bytes:
         """Return a signature of 64 bytes."""
         return self._signing.sign(body)
+
+
+def check_public_key(text: str) -> None:
+    """Raise the ValueError of `PublicKey.parse` for a text that is no key."""
+    PublicKey.parse(text)

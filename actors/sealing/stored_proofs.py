@@ -6,28 +6,17 @@ the roster since the decision that began their view. A reader has that one, sinc
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import count
 
-import msgpack
-
+from actors.participant.packed_decisions import packed, unpacked
 from actors.steps.consensus.decision import thinned
 from actors.steps.consensus.proof import ProvenDecision
-from actors.transport.wire.errors import WireError
-from actors.transport.wire.fields import Budget, converter_for
-from actors.unpacking import unpack_untrusted
 from checkpoint import mailbox
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
-from checkpoint.format.strict_json import MalformedError
 from checkpoint.storage.store import Store
-
-MAX_DECISION_BYTES = 16 << 20
-MAX_ENTRIES = 1 << 20
-PROOF = "proof-"
-_CONVERTER = converter_for(ProvenDecision)
 
 
 def as_stored(proven: ProvenDecision, changes: Iterable[ProvenDecision]) -> ProvenDecision:
@@ -39,25 +28,6 @@ def as_stored(proven: ProvenDecision, changes: Iterable[ProvenDecision]) -> Prov
         base = change.decision
         if base.view_number == proven.proof.view_number:
             return replace(proven, decision=thinned(decision, decision.roster.change_from(base.roster), details=False))
-    return proven
-
-
-def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
-    """Return a decision with its roster and its proof. Trustees need no `details` of its step."""
-    short = proven if details else replace(proven, decision=proven.decision.without_details())
-    return zlib.compress(msgpack.packb(_CONVERTER.pack(short, Budget(MAX_ENTRIES))))
-
-
-def unpacked(data: bytes, *, allows_head: bool = False) -> ProvenDecision:
-    """Read what `packed` has returned. Raises MalformedError, also for a head unless the caller can complete one."""
-    try:
-        plain = unpack_untrusted(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
-        proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
-    except ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError:
-        raise MalformedError("it has no decision") from None
-    # A head has the signatures of the whole decision, but would lead to an empty view.
-    if proven.decision.thin is not None and not allows_head:
-        raise MalformedError("its decision lacks the members")
     return proven
 
 
@@ -124,4 +94,4 @@ def last_before_gap(store: Store, run: str) -> list[CheckpointId]:
 
 def post_proof(store: Store, id: CheckpointId, proof: StoredProof) -> None:
     """Add the proof of a manifest to its checkpoint. Raises StoreError."""
-    mailbox.post(store, id.folder, [(PROOF, proof.to_bytes())])
+    mailbox.post(store, id.folder, [(mailbox.PROOF, proof.to_bytes())])

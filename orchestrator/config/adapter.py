@@ -1,0 +1,63 @@
+"""The settings that follow from an adapter which a run continues."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+
+from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.given import (
+    Given,
+    has_reference,
+    verbatim,
+)
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.validation import typed
+from sharding.plan.presets import adapted_matrices
+from sharding.pretrained.adapters import Adapter, is_adapter_source
+from sharding.pretrained.hub import PretrainedError, is_folder, model_file
+
+
+def with_adapter(config: RunConfig, given: Given) -> Given:
+    """Return the given settings with those of `model.adapter`, or of an adapter that `model.pretrained` names.
+
+    The adapter's rank, scale and targets win, so that a shipped config can continue any adapter. Raises ConfigError.
+    """
+    model = config.model
+    if model.pretrained_hash and model.max_positions:  # the settings of a run that has begun are complete
+        return given
+    source = model.adapter or (model.pretrained if is_adapter_source(model.pretrained) else "")
+    if not source:
+        return given
+    try:
+        adapter = Adapter(os.path.abspath(os.path.expanduser(source)) if is_folder(source) else source)
+        found = {f"model.{name}": value for name, value in adapter.settings().items()}
+        if model.pretrained in ("", source):
+            found["model.pretrained"], found["model.revision"] = adapter.base()
+        if "data.tokenizer" not in given and model_file(source, "", "tokenizer.json") is not None:
+            found["data.tokenizer"] = source
+    except PretrainedError as error:
+        raise ConfigError(f"model.{'adapter' if model.adapter else 'pretrained'}: {error}") from None
+    if tokens := sorted({*found.pop("model.trained_tokens"), *model.trained_tokens}):
+        found["model.trained_tokens"] = tokens
+    return {**given, **verbatim(found)}
+
+
+def replaced_by_adapter(config: RunConfig, written: Given) -> Iterator[SettingNotApplied]:
+    """Yield each of the settings that a user has written in whose place the run's adapter has its own value."""
+    model = config.model
+    if not model.adapter or not config.site.trains or config.mesh.has_ticket:
+        return
+    for name in ("lora_rank", "lora_alpha", "lora_targets"):
+        key = f"model.{name}"
+        if key not in written or has_reference(written[key]):
+            continue
+        asked = getattr(typed({key: written[key]}).model, name)
+        is_same = asked == getattr(model, name)
+        if name == "lora_targets":
+            with contextlib.suppress(ValueError):  # the model has no such matrices
+                is_same = adapted_matrices(replace(model, lora_targets=asked)) == adapted_matrices(model)
+        if not is_same:
+            yield SettingNotApplied.of(key, asked, "the adapter that the run continues has that", getattr(model, name))
