@@ -12,7 +12,8 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from actors.steps.consensus.schema import ADDED, digest
+from actors.steps.consensus.digests import digest
+from actors.steps.consensus.schema import ADDED
 
 PAGE_ROWS = 256
 """Rows that are signed and sent together."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from actors.keeping.choice import Disk, RunState, wanted_files
 from actors.keeping.listing import DISK, MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, Listings, read_listing
 from actors.run_events.checkpoints import CopyDamaged
-from actors.steps.recovery.chunk_fetch import Download, page
+from actors.steps.recovery.download import Download, page
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
 from actors.steps.shared import events
 from actors.steps.shared.effects import Notify, Send

@@ -14,7 +14,8 @@ from actors.steps.averaging.messages import GradientSlice, RequestedChunk
 from actors.steps.consensus.schema import Message
 from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.pipeline.messages import Backward, CopiedPass, Forward
-from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES, Chunking, state_chunk_size
+from actors.steps.recovery.chunking import Chunking, state_chunk_size
+from actors.steps.recovery.download import FILE_CHUNK_BYTES
 from actors.steps.recovery.transfer_messages import StateChunk, TransferKind, transfer_kind
 from actors.steps.shared.arrays import largest_chunk
 from actors.steps.shared.endpoints import Handle

@@ -31,11 +31,11 @@ from actors.participant.storage.kept_folder import KeptFolder, Spared
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
 from actors.steps.consensus.decision import NamedManifest
-from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES
 from actors.steps.recovery.deadlines import load_allowance_s
+from actors.steps.recovery.download import FILE_CHUNK_BYTES
 from actors.steps.recovery.transfer_messages import StateChunk
 from actors.steps.shared import effects, events
-from actors.steps.shared.checkpoint_rules import known_manifests
+from actors.steps.shared.named_manifests import known_manifests
 from actors.steps.shared.shard_jobs import ChunkOf, Payload
 from actors.steps.shared.step_state import StepContext
 from checkpoint.catalog import checkpoint_ids

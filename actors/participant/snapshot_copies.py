@@ -17,7 +17,9 @@ from actors.run_events.checkpoints import CopyDamaged
 from actors.run_events.parameters import StateNotStored
 from actors.run_events.storage import SnapshotNotCopied
 from actors.shards.supervisor import ShardSupervisor
-from actors.steps.recovery.chunk_fetch import Chunking, ChunkRequests, page
+from actors.steps.recovery.chunk_fetch import ChunkRequests
+from actors.steps.recovery.chunking import Chunking
+from actors.steps.recovery.download import page
 from actors.steps.recovery.local_snapshots import needs_copy
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
 from actors.steps.shared import effects, events

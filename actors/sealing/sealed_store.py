@@ -19,7 +19,8 @@ from actors.sealing.stored_proofs import StoredProof, as_stored, manifest_text, 
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared import effects, events
-from actors.steps.shared.checkpoint_rules import has_store, known_manifests
+from actors.steps.shared.checkpoint_rules import has_store
+from actors.steps.shared.named_manifests import known_manifests
 from actors.steps.shared.step_state import StepContext
 from checkpoint import mailbox
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError

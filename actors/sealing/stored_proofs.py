@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from actors.participant.packed_decisions import packed, unpacked
-from actors.steps.consensus.decision import thinned
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.thin_decisions import thinned
 from checkpoint import mailbox
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId

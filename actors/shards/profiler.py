@@ -14,7 +14,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.group import JobResult, ShardTimes
 from actors.steps.consensus.commit_record import MAX_SLICES, WORK, DeviceState, LineState, StepProfile, StepTimeline
 from actors.steps.pipeline.schedules import schedule_of
-from actors.steps.shared.setup import is_due
+from actors.steps.shared.round_lengths import is_due
 from actors.steps.shared.shard_jobs import Job, JobKind
 from actors.transport.emulation.shaping import Bucket
 from actors.transport.links.busy_time import TransferTime

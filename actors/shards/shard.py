@@ -31,8 +31,8 @@ from actors.shards.kept_gradients import KeptGradients
 from actors.shards.operations import UPDATES, Answer, Operation, SnapshotFailed
 from actors.shards.part_errors import PartErrorWatch
 from actors.shards.recompute import TwinEngine, recompute
-from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
+from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder, spill_folder
 from actors.shards.wrong_work import WrongWork
 from actors.steps.averaging.formats import rounding_to

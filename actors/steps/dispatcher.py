@@ -14,9 +14,10 @@ from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.schema import AskingMessage, Channel, Message, SlotMessage, StepMessage
-from actors.steps.member.decision_transfer import CARRIERS, RosterTransfer, ThinMessages
+from actors.steps.member.decision_transfer import CARRIERS, ThinMessages
 from actors.steps.member.leader import Leader
 from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.pipeline.messages import Forward
 from actors.steps.recovery.checkpoint_messages import (
     CheckpointAnnounced,

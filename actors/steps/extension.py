@@ -14,14 +14,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from actors.steps.consensus.proof import Signatures
-from actors.steps.member.departure import Departure, Interruption
+from actors.steps.member.departure import Departure
+from actors.steps.member.interruption import Interruption
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.quorum import Quorum
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
-from actors.steps.recovery.local_snapshots import PauseSnapshots
+from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.rounds.kind import RoundKind
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker

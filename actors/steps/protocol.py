@@ -25,7 +25,8 @@ from dataclasses import replace
 
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
-from actors.steps.consensus.committed_view import CommittedView, Voter, with_founding_committee
+from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.committee import with_founding_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import RemoveVoters
@@ -38,16 +39,21 @@ from actors.steps.direct.lender import StateLender
 from actors.steps.direct.link_keeper import LinkKeeper
 from actors.steps.dispatcher import Arrange, Dispatcher
 from actors.steps.extension import CoreParts, extensions_of, replacement
-from actors.steps.member.acceptor import PaxosAcceptor, ProposalCheck
+from actors.steps.member.absent_voters import AbsentVoters
+from actors.steps.member.acceptor import PaxosAcceptor
 from actors.steps.member.decision_log import DecisionLog
-from actors.steps.member.decision_transfer import DetailsTransfer, RosterTransfer, is_about_details
-from actors.steps.member.departure import Departure, Interruption
+from actors.steps.member.departure import Departure
+from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
 from actors.steps.member.glitches import FaultKeeper, Glitches
+from actors.steps.member.interruption import Interruption
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import AbsentVoters, LeaderElection, Quorum
+from actors.steps.member.leader_election import LeaderElection
 from actors.steps.member.part_failures import PartFailures
 from actors.steps.member.plan_follower import PlanFollower
+from actors.steps.member.proposal_check import ProposalCheck
+from actors.steps.member.quorum import Quorum
+from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.row_arrival import RowArrival
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
@@ -55,11 +61,12 @@ from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.empty_stages import EmptyStages
 from actors.steps.recovery.fetcher import StateFetcher
 from actors.steps.recovery.holding_record import HoldingRecord
-from actors.steps.recovery.local_snapshots import LocalSnapshots, PauseSnapshots
+from actors.steps.recovery.local_snapshots import LocalSnapshots
+from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.recovery.provider import StateProvider
-from actors.steps.recovery.view_change import EmptyStages
 from actors.steps.recovery.weight_transfer import WeightFetcher, WeightProvider
 from actors.steps.rounds.kind import RoundKinds
 from actors.steps.rounds.led_slot import Pause

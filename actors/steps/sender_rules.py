@@ -14,15 +14,16 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as voting
+from actors.steps.consensus.bitmaps import is_below
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.packed_work import PackedWork, is_below
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.consensus.schema import Message
 from actors.steps.direct import messages as direct
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.recovery import checkpoint_messages as durability
 from actors.steps.recovery import transfer_messages as transfer
-from actors.steps.rounds.commit_proposal import MAX_TEXT, are_counts, is_packed_work, is_profile
+from actors.steps.rounds.record_bounds import MAX_TEXT, are_counts, is_packed_work, is_profile
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 from sharding.extensions import Hook

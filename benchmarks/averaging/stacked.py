@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from actors.steps.averaging.in_process import sum_of_replicas
-from actors.steps.consensus.commit_record import AveragedChunks
+from actors.steps.consensus.round_trace import AveragedChunks
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.flowing import Part, clipped_average
 from sharding.codecs.gradient_layout import gradient_layout

@@ -14,20 +14,22 @@ from actors.messaging.registry import build_registry
 from actors.migrations.levels import LAST_LEVEL
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import MAX_SLICES, StepProfile, StepTimeline, Traffic
-from actors.steps.consensus.committed_view import COMMITTEE_SIZE, Voter
-from actors.steps.consensus.decision import Decision, MemberReport, thinned
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committee import COMMITTEE_SIZE
+from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate, StartAveraging
+from actors.steps.consensus.message_size import MAX_BYTES, size_of
 from actors.steps.consensus.messages import Accept, Decided, Promise
 from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import Proof
-from actors.steps.consensus.schema import MAX_BYTES, size_of
+from actors.steps.consensus.thin_decisions import thinned
 from actors.steps.member.self_report import packed_report
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.averages import AveragingRounds
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
+from actors.steps.rounds.exact_averages import AveragingRounds
 from actors.steps.rounds.exact_planner import Planner, RemainingWork
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig

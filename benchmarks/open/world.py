@@ -32,7 +32,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.open_run.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
 from actors.steps.shared import effects, events
 from actors.steps.shared.setup import StepSetup

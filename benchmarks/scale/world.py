@@ -25,7 +25,7 @@ from actors.steps.consensus.commit_record import SUMMED, StepProfile, Traffic
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.schema import Channel
 from actors.steps.protocol import StepProtocol
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import KeptGradient
 from actors.steps.shared.shard_jobs import ChunkOf, JobKind, TokensOf

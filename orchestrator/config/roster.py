@@ -17,7 +17,8 @@ from typing import Any
 from pydantic import ConfigDict, TypeAdapter, ValidationError, with_config
 
 from actors.membership.view import Member
-from actors.steps.consensus.committed_view import Voter, founding_text
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committee import founding_text
 from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, is_signed
 from actors.transport.security.succession import Succession
 from checkpoint.format.names import PARTICIPANT_NAME

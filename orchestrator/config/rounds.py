@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from actors.steps.shared.setup import bounded_length, next_period
+from actors.steps.shared.round_lengths import bounded_length, next_period
 from orchestrator.config.run_config import RunConfig
 
 

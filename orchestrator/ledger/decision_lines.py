@@ -21,10 +21,11 @@ from typing import IO, Any
 
 import msgpack
 
-from actors.steps.consensus.decision import NO_ROSTER, Decision, thinned
+from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.details import DetailsReader
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, RosterChange
+from actors.steps.consensus.thin_decisions import thinned
 from actors.steps.migrations.whole_decisions import as_stored_whole, marked_whole
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack

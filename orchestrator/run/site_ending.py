@@ -11,7 +11,7 @@ import ray
 from rich.console import Console
 
 from actors.interface.site import OnSignal
-from actors.steps.member.departure import PASSES_S
+from actors.steps.member.interruption import PASSES_S
 from orchestrator.artifacts.seals.sealed_run import without_driver
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.standard_streams import can_ask, finish_output

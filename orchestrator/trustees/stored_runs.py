@@ -14,10 +14,11 @@ from pydantic import TypeAdapter
 
 from actors.interface.serve_config import PublishedCheckpoint, ServeConfig
 from actors.sealing.stored_proofs import StoredProof, manifest_text, view_prefix
-from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest, RosterUnknownError, restored, roster_for
+from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.roster import UNREADABLE
+from actors.steps.consensus.thin_decisions import RosterUnknownError, restored, roster_for
 from actors.steps.consensus.timeline import timeline_of
 from checkpoint import mailbox
 from checkpoint.catalog import catalog

@@ -8,7 +8,8 @@ from typing import Any
 
 from fsspec.implementations.memory import MemoryFileSystem
 
-from actors.steps.consensus.committed_view import Voter, founding_text
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committee import founding_text
 from actors.transport.security.identity import Owner
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig

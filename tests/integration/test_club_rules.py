@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from actors.steps.consensus.committed_view import founding_text
+from actors.steps.consensus.committee import founding_text
 from benchmarks import years
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holding

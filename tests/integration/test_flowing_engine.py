@@ -10,7 +10,7 @@ import pytest
 from actors.interface.fault_schedule import Lie
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.consensus.commit_record import Timing
+from actors.steps.consensus.round_trace import Timing
 from actors.steps.pipeline.messages import Backward
 from actors.steps.shared import effects
 from benchmarks.cheating.checked_run import SourceCode

@@ -20,7 +20,7 @@ def wake_up_late(folder, monkeypatch):
     """Return the slots that the owner has learned, the commit at which it woke, and the newest proven checkpoint."""
     monkeypatch.setattr("actors.steps.consensus.proof.MAX_VIEW_CHANGES", 2)
     monkeypatch.setattr("actors.steps.consensus.proof.MAX_RECENT", 4)
-    monkeypatch.setattr("actors.steps.consensus.messages.STORED_PAGE", 4)
+    monkeypatch.setattr("actors.steps.consensus.missed_decisions.STORED_PAGE", 4)
     training, slots = Training(folder, f"{folder}/store"), []
     with training.world([1, 1], train={"steps": 300, "num_microbatches": 2}, keep_last=1) as world:
         founders = world.up()

@@ -9,7 +9,8 @@ import pytest
 from actors.steps.checks.messages import Accusation
 from actors.steps.consensus.evidence import Evidence, PartFinding
 from actors.steps.shared.events import Received
-from actors.steps.shared.verdict import convictions_error, pardons_error, signed
+from actors.steps.shared.pardons import pardons_error
+from actors.steps.shared.verdict import convictions_error, signed
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.operate.owner import pardon_for
 from tests.worlds.months.audit import audit

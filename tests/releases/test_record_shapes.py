@@ -19,7 +19,8 @@ from actors.interface.tallies import Tally
 from actors.participant.storage.acceptor_file import StoredRoster
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.details import Details
-from actors.steps.consensus.schema import ADDED, digest
+from actors.steps.consensus.digests import digest
+from actors.steps.consensus.schema import ADDED
 from orchestrator.club.log.changes import Entry
 from orchestrator.club.log.messages import Message
 from orchestrator.club.log.state import ClubState

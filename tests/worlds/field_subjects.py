@@ -21,8 +21,9 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import StepProfile, StepTimeline, Traffic
 from actors.steps.consensus.decision import MemberReport, UnusableCheckpoint
 from actors.steps.consensus.evidence import PartFinding, SignedAnswer, TwinFinding
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.packed_work import PackedWork
-from actors.steps.consensus.planned_route import Attempt, FlowState, PlannedRoute, RouteTable
+from actors.steps.consensus.planned_route import Attempt, PlannedRoute, RouteTable
 from actors.steps.consensus.schema import Message
 from actors.steps.direct import messages as direct
 from actors.steps.large_mesh import messages as forwarding

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.steps.consensus.schema import digest
+from actors.steps.consensus.digests import digest
 
 PREFIX = "tsk-"
 """Every API key begins with this."""

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from blake3 import blake3
 
 from actors.inference.accounting.messages import VocabularyOffer, VocabularyWanted
-from actors.steps.recovery.chunk_fetch import PAGE_BYTES, Download, page
+from actors.steps.recovery.download import PAGE_BYTES, Download, page
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, TransferKind
 from actors.steps.shared.effects import Send
 

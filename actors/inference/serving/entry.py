@@ -39,7 +39,7 @@ from actors.inference.serving.requests import (
     ServingState,
     Update,
 )
-from actors.steps.consensus.schema import digest
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.timeline import step_of
 from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN
 from sharding.sampling.rule import NOT_FINITE, Score

@@ -14,7 +14,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 from actors.inference.serving.messages import OpenRoute
-from actors.steps.consensus.schema import digest
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.timeline import step_of
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for

@@ -25,9 +25,10 @@ import msgpack
 from actors.migrations import vote_files
 from actors.participant.storage.vote_stamp import VoteStamp
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
-from actors.steps.consensus.decision import NO_ROSTER, Decision, restored, thinned
+from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import Roster, RosterChange
+from actors.steps.consensus.thin_decisions import restored, thinned
 from actors.steps.migrations import whole_decisions
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for

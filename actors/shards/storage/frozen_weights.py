@@ -11,7 +11,7 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.storage.state_saver import states_folder
-from actors.steps.recovery.chunk_fetch import weights_chunking
+from actors.steps.recovery.chunking import weights_chunking
 from actors.steps.recovery.transfer_messages import WeightsOffer
 from actors.steps.shared.arrays import Float32, average_digest, digest
 from actors.steps.shared.effects import KeepWeights, StoreWeights

@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from actors.limits.upload_meter import UploadMeter
-from actors.shards.storage.live_tensors import LiveTensors, SharedReads
+from actors.shards.storage.live_tensors import LiveTensors
 from actors.shards.storage.rank_exchange import open_exchange
+from actors.shards.storage.shared_reads import SharedReads
 from checkpoint.catalog import inspect
 from checkpoint.commit import finalize_stage
 from checkpoint.format.errors import CheckpointError

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from actors.interface.role import role_of, spares_disks
 from actors.interface.spec import ParticipantSpec, step_setup
-from actors.shards.storage.live_tensors import LiveTensors, SharedReads
+from actors.shards.storage.live_tensors import LiveTensors
 from actors.shards.storage.rank_exchange import open_exchange
+from actors.shards.storage.shared_reads import SharedReads
 from actors.steps.averaging.formats import decoded, format_of_step
-from actors.steps.recovery.chunk_fetch import state_chunk_size
+from actors.steps.recovery.chunking import state_chunk_size
 from actors.steps.shared.arrays import rank_ranges
 from actors.steps.shared.effects import ExportState, SaveSnapshot
 from checkpoint.format.errors import DivergedError

@@ -13,9 +13,10 @@ from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.member.leader import Leader
 from actors.steps.member.leader_election import LeaderElection
 from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.pardons import is_valid
 from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
-from actors.steps.shared.verdict import grounds, is_valid, proves
+from actors.steps.shared.verdict import grounds, proves
 
 
 class Convictions(Part):

@@ -17,8 +17,8 @@ from actors.steps.checks.messages import (
     RecordRequest,
 )
 from actors.steps.checks.records import copied
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
-from actors.steps.consensus.schema import digest
 from actors.steps.shared.arrays import tensors_digest
 from actors.steps.shared.effects import ReadTokens, Recompute, ReleaseTensors
 from actors.steps.shared.endpoints import has_handle

@@ -28,9 +28,9 @@ from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
 from actors.steps.checks.usual_values import Losses, Repeats, Sizes, Turns
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.consensus.schema import digest
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.kind import RoundKinds
 from actors.steps.rounds.work import PassWatch

@@ -22,7 +22,8 @@ from actors.run_events.storage import VoteResumed
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.quorum import Quorum
 from actors.steps.member.self_report import SelfReport
 from actors.steps.shared.events import MachinesExpelled
 from actors.steps.shared.part import Part, on_event, on_timer

@@ -6,20 +6,13 @@ import math
 
 from actors.run_events.run_end import RunHandedOver
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.member.departure import (
-    LOOK_S,
-    PASSES_S,
-    SNAPSHOT_BYTES_PER_S,
-    SNAPSHOT_S,
-    STEP_S,
-    Departure,
-    Interruption,
-)
+from actors.steps.member.departure import Departure
+from actors.steps.member.interruption import LOOK_S, PASSES_S, SNAPSHOT_BYTES_PER_S, SNAPSHOT_S, STEP_S, Interruption
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.recovery.checkpoint_messages import HandingOver
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
-from actors.steps.recovery.local_snapshots import PauseSnapshots
+from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.shared.effects import Departed
 from actors.steps.shared.events import Interrupted, LeaveRequested
 from actors.steps.shared.part import on_event, on_message, on_timer

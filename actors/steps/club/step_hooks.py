@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 from actors.steps.extension import CoreParts, Extension
-from actors.steps.member.departure import Interruption
+from actors.steps.member.interruption import Interruption
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
-from actors.steps.recovery.local_snapshots import PauseSnapshots
 from actors.steps.recovery.lost_stage import LostStageWatch
+from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.rounds.led_slot import LedSlot
 from actors.steps.rounds.slot_halts import SlotHalts
 from actors.steps.shared.part import Part

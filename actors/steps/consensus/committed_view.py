@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import chain, islice, zip_longest
 from operator import attrgetter
 
-from actors.steps.consensus.schema import ADDED, canonical, canonical_tuple, digest_of
+from actors.steps.consensus.digests import canonical, canonical_tuple, digest_of
+from actors.steps.consensus.schema import ADDED
 
 # Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
 # slots, a slow leader costs more steps in a row.
@@ -23,7 +23,7 @@ FEWEST_VOTERS = 3
 """The fewest voters of a committee, so that one can be lost."""
 
 
-def _quorum_of(voters: int, liars: int) -> int:
+def quorum_of(voters: int, liars: int) -> int:
     """Return how many of the voters must agree, so that two quorums share an honest one."""
     return (voters + liars) // 2 + 1
 
@@ -164,7 +164,7 @@ class CommittedView:
     @cached_property
     def quorum(self) -> int:
         """Number of voters that must agree on a decision."""
-        return len(self.voting) if self.number == 0 else _quorum_of(self.voters, self.tolerated)
+        return len(self.voting) if self.number == 0 else quorum_of(self.voters, self.tolerated)
 
     @cached_property
     def tolerated(self) -> int:
@@ -242,105 +242,3 @@ def _place(members: Sequence[Voter], peer_id: str) -> int:
 
 Route = tuple[str, ...]
 """Peer ids, one for each stage from stage 0; an empty string if none is chosen."""
-
-
-# Who votes in a run with more members than seats. Pure functions: each voter checks a leader's choice with them.
-#
-# 1. No group gets enough seats to block a decision; if voters may lie, no more than may lie, where others suffice.
-# 2. If there are too few groups for that, members that the owner has invited itself fill the committee. If they do not
-#    suffice either, the committee is smaller.
-# 3. Within these limits voters keep their seats, so a change never replaces a living voter by an unknown dead one.
-# 4. A free seat goes to the stage with the fewest, and there to the member that has stayed longest.
-
-
-COMMITTEE_SIZE = 9
-"""Four of nine voters can be lost at once. More seats cost each member more signatures to check in every step."""
-
-
-def seats(size: int, liars: int) -> int:
-    """Return the seats of a committee: more than `size` if this many cannot tolerate the liars."""
-    return size if size > 3 * liars else 3 * liars + 3
-
-
-def with_founding_committee(first: CommittedView, liars: int) -> CommittedView:
-    """Return view 0 with the few that sign the first decision. It depends only on what the run's owner has signed."""
-    count = seats(COMMITTEE_SIZE, liars)
-    if len(first.members) <= count:
-        return first
-    stages = [first.replicas(stage) for stage in sorted({member.stage for member in first.members})]
-    in_turn = filter(None, chain.from_iterable(zip_longest(*stages)))
-    return replace(first, committee=tuple(sorted(member.peer_id for member in islice(in_turn, count))))
-
-
-def choose_committee(
-    members: Sequence[Voter],
-    seated: Collection[str],
-    groups: Mapping[str, str],
-    guests: Collection[str],
-    size: int,
-    liars: int,
-) -> tuple[str, ...]:
-    """Return the peer ids of the voters, in their order; none if all members vote.
-
-    Args:
-        members: of the view.
-        seated: those that have voted until now.
-        groups: peer id -> its group, unless it is alone.
-        guests: those that have come with a ticket.
-        size: see `seats`.
-        liars: voters that may lie.
-    """
-    most = seats(size, liars)
-    if len(members) <= most:
-        return ()
-    group_of = {member.peer_id: groups.get(member.peer_id, member.peer_id) for member in members}
-    sizes = Counter(group_of.values())
-    invited = sizes.keys() - {group for peer, group in group_of.items() if peer in guests}
-    count = most
-    limit = most
-    unlimited = set[str]()
-    for option in _limits(most, liars, invited):
-        if sum(keys if group in option[2] else min(keys, option[1]) for group, keys in sizes.items()) >= option[0]:
-            count, limit, unlimited = option
-            break
-    else:  # some group decides alone whatever is chosen: the seats are shared evenly
-        limit = 1
-        unlimited = set(sizes)
-
-    by_group = Counter[str]()
-    by_stage = Counter[int]()
-    left = list(members)
-
-    def rank(member: Voter) -> tuple[int, bool, int, int, int, str]:
-        peer = member.peer_id
-        held = by_group[group_of[peer]]
-        return max(0, held + 1 - limit), peer not in seated, by_stage[member.stage], member.since, held, peer
-
-    chosen: list[str] = []
-    while len(chosen) < count:
-        best = min(left, key=rank)
-        group = group_of[best.peer_id]
-        chosen.append(best.peer_id)
-        by_group[group] += 1
-        by_stage[best.stage] += 1
-        is_full = by_group[group] >= limit and group not in unlimited
-        left = [one for one in left if one is not best and not (is_full and group_of[one.peer_id] == group)]
-    return tuple(sorted(chosen))
-
-
-def _limits(most: int, liars: int, invited: set[str]) -> Iterator[tuple[int, int, set[str]]]:
-    """Yield seats, the seats of one group at most, and the groups that may have more: the best choice first."""
-    counts = range(most, max(FEWEST_VOTERS, 3 * liars + 1) - 1, -1)
-    for count in counts:
-        harmless = count - _quorum_of(count, liars)
-        for unlimited in (set[str](), invited):
-            for limit in range(liars or harmless, harmless + 1):
-                yield count, limit, unlimited
-    for count in counts:  # a group can block decisions, but not make them
-        yield count, _quorum_of(count, liars) - 1, invited
-
-
-def founding_text(run_id: str, members: Iterable[Voter]) -> bytes:
-    """Return what the owner signs: the participants with which a run begins."""
-    lines = [f"{voter.peer_id} {voter.stage} {voter.name}" for voter in CommittedView.first(members).members]
-    return "\n".join(["tessera/members/1", run_id, *lines]).encode()

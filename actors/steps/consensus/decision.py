@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import compress
 from operator import lt
 
 from actors.migrations.levels import FIRST_LEVEL, LevelOrder, is_released_level
+from actors.steps.consensus.bitmaps import from_marks, to_marks
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.contributors import contributors_of
-from actors.steps.consensus.details import Details, DetailsReader, summary
+from actors.steps.consensus.details import Details, summary
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import Evidence, Pardon
-from actors.steps.consensus.packed_work import PackedWork, from_marks, to_marks
+from actors.steps.consensus.message_size import size_of
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import Attempt, PlanNumber, RouteTable
-from actors.steps.consensus.roster import Roster, RosterChange, RosterError
-from actors.steps.consensus.schema import ADDED, digest, size_of
+from actors.steps.consensus.roster import Roster, RosterChange
+from actors.steps.consensus.schema import ADDED
 from actors.steps.consensus.timeline import plausible_rollbacks
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
@@ -446,61 +449,3 @@ class MemberReport:
     def all_counted(self) -> set[int]:
         """The training microbatches of the round whose gradient its shards hold."""
         return self.counted.keys() | self.earlier_counted.keys()
-
-
-# A decision as it travels and is stored: its head, with the change of its roster and with its details where they are
-# needed. Pure functions.
-
-
-class RosterUnknownError(LookupError):
-    """A head names a roster that is not here, and its change does not lead to it from one that is."""
-
-    def __init__(self, digest: bytes, nbytes: int) -> None:
-        super().__init__(f"roster {digest.hex()[:16]} is not known")
-        self.digest = digest
-        self.nbytes = nbytes
-
-
-def thinned(decision: Decision, change: RosterChange | None = None, *, details: bool) -> Decision:
-    """Return the head of a decision, with a change that leads to its roster, and with its details if it has them."""
-    head = decision.head
-    assert head.thin is not None
-    packed = decision.details.packed if details and decision.details is not None else b""
-    return replace(head, thin=replace(head.thin, change=change, details=packed)) if change or packed else head
-
-
-def roster_for(head: Decision, known: Callable[[bytes], Roster | None]) -> Roster:
-    """Return the roster that a head names; `known` finds one by its digest. Raises RosterUnknownError, RosterError."""
-    thin = head.thin
-    assert thin is not None
-    if thin.change is not None and (base := known(thin.change.base)) is not None:
-        roster = base.changed(thin.change)
-        if roster.digest != thin.roster:
-            raise RosterError("a change leads to another roster than its decision names")
-        return roster
-    if (found := known(thin.roster)) is None:
-        raise RosterUnknownError(thin.roster, thin.roster_bytes)
-    return found
-
-
-def restored(head: Decision, roster: Roster, reader: DetailsReader | None = None, *, check: bool = True) -> Decision:
-    """Return the decision that a head stands for. Raises ValueError if its parts do not fit together.
-
-    Args:
-        head: from `thinned`.
-        roster: the one that it names.
-        reader: of the message's details.
-        check: compute its digest from its content. Without details that can be left out if a quorum has to have signed
-            the head, because each voter has done it.
-    """
-    assert head.thin is not None
-    if head.signed_whole:
-        raise ValueError("a decision that is signed whole has no head")
-    decision = head.with_roster(roster)
-    if head.thin.details:
-        decision = decision.with_details((reader or DetailsReader()).read(head.thin.details))
-    elif not check:
-        return decision.remember(head=head.head, digest=head.digest)
-    if decision.digest != head.digest:
-        raise ValueError("the parts of a decision are not those that its head names")
-    return decision

@@ -9,8 +9,9 @@ from functools import cached_property
 import msgpack
 
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.digests import digest
+from actors.steps.consensus.message_size import MAX_BYTES
 from actors.steps.consensus.roster import UNREADABLE
-from actors.steps.consensus.schema import MAX_BYTES, digest
 from actors.transport.wire.fields import Budget, converter_for
 from actors.unpacking import unpack_untrusted
 

@@ -16,9 +16,10 @@ from typing import Protocol
 
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.consensus.schema import digest, size_of
+from actors.steps.consensus.message_size import size_of
 
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from actors.steps.consensus.decision import ROSTER, Decision
+from actors.steps.consensus.message_size import MAX_BYTES, Size
 from actors.steps.consensus.packed_work import MAX_CELLS
-from actors.steps.consensus.schema import MAX_BYTES, Size
 
 FIXED = Size(16 << 10, 256)
 """Fields of which a message has one, with the reasons for unusable checkpoints."""

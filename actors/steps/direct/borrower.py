@@ -8,7 +8,8 @@ from actors.run_events.parameters import FetchOutrun, StateFetched
 from actors.steps.direct.lender import STATE_BYTES_PER_S
 from actors.steps.direct.link_keeper import LinkKeeper, LinkState
 from actors.steps.direct.messages import Loan, LoanRequest, ShareRequest
-from actors.steps.recovery.chunk_fetch import ChunkFetch, Chunking
+from actors.steps.recovery.chunk_fetch import ChunkFetch
+from actors.steps.recovery.chunking import Chunking
 from actors.steps.recovery.deadlines import await_load
 from actors.steps.recovery.fetcher import REQUEST_HEARTBEATS, StateFetcher
 from actors.steps.recovery.transfer_messages import TransferKind

@@ -19,7 +19,7 @@ from itertools import accumulate
 from operator import mul
 
 from actors.steps.averaging.ownership import MAX_WEIGHT, WORTHWHILE, sent_vectors
-from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
+from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.large_mesh.size import averaging_links
 from actors.steps.shared.step_state import StepContext
 

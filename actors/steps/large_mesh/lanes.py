@@ -15,7 +15,8 @@ from itertools import accumulate, pairwise
 
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.packed_work import lane_stride
-from actors.steps.shared.route_choice import RouteChoice, connected
+from actors.steps.shared.reachability import connected
+from actors.steps.shared.route_choice import RouteChoice
 
 LANE_WIDTH = 2
 """Workers of the largest stage in a lane. With one, a straggler cannot be told from the others of its routes."""

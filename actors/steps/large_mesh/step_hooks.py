@@ -14,7 +14,7 @@ from actors.steps.extension import CoreParts, Extension
 from actors.steps.large_mesh.member import SparseReport, SparseStop
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.large_mesh.size import averaging_links, is_large
-from actors.steps.recovery.chunk_fetch import MAX_PROVIDERS
+from actors.steps.recovery.chunking import MAX_PROVIDERS
 from actors.steps.sender_rules import all_rules
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.part import Part, on_message, on_timer

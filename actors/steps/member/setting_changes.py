@@ -8,7 +8,8 @@ from actors.steps.member.leader import Leader
 from actors.steps.shared.effects import Steer
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
-from actors.steps.shared.steering_rules import is_valid, remember, spike_in
+from actors.steps.shared.remembered_losses import remember, spike_in
+from actors.steps.shared.steering_rules import is_valid
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import GO_BACK, described
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from actors.steps.consensus.committed_view import CommittedView, seats
+from actors.steps.consensus.committed_view import CommittedView
+from actors.steps.consensus.committee import seats
 from actors.steps.consensus.decision import Decision
 
 

@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import Attempt, PlanNumber
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
-from actors.steps.shared.route_choice import disconnected, find_route, most_stranded
+from actors.steps.shared.reachability import disconnected, find_route, most_stranded
 from actors.steps.shared.step_state import StepContext
 
 MAX_RESETS = 4

@@ -42,12 +42,16 @@ from actors.steps.recovery.checkpoint_messages import (
     StillSaving,
     Validated,
 )
-from actors.steps.recovery.checkpoint_parts import CheckpointProgress, CheckpointWriters, PartWriting
-from actors.steps.recovery.checkpoint_schedule import CheckpointSchedule, KnownCheckpoints
+from actors.steps.recovery.checkpoint_progress import CheckpointProgress
+from actors.steps.recovery.checkpoint_schedule import CheckpointSchedule
+from actors.steps.recovery.checkpoint_writers import CheckpointWriters
 from actors.steps.recovery.deadlines import SAVES_AT_END, last_save_s
+from actors.steps.recovery.known_checkpoints import KnownCheckpoints
+from actors.steps.recovery.part_writing import PartWriting
 from actors.steps.shared import effects, events
-from actors.steps.shared.checkpoint_rules import known_manifests, without_store, writers
+from actors.steps.shared.checkpoint_rules import without_store, writers
 from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.named_manifests import known_manifests
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
 

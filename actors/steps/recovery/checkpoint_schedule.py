@@ -1,4 +1,4 @@
-"""Which commits get a checkpoint, and which checkpoints exist.
+"""Which commits get a checkpoint.
 
 A decision may postpone one for its cost; see `save_costs.py`. One that is due while an earlier one is still being
 written is skipped:
@@ -14,21 +14,12 @@ A checkpoint that has lost a writer is made up for at the next commit, in the sa
 
 from __future__ import annotations
 
-from actors.run_events.checkpoints import CheckpointElsewhere, SaveSkipped, SavesSpaced
-from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
-from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, SaveOwed, StillSaving
-from actors.steps.shared import effects, events
-from actors.steps.shared.checkpoint_rules import (
-    HASH_BYTES,
-    has_store,
-    known_manifests,
-    may_become_best,
-    note_manifest,
-    without_store,
-    writers,
-)
+from actors.run_events.checkpoints import SaveSkipped, SavesSpaced
+from actors.steps.consensus.decision import Decision
+from actors.steps.recovery.checkpoint_messages import SaveOwed, StillSaving
+from actors.steps.shared.best_step_rules import may_become_best
+from actors.steps.shared.round_lengths import is_due
 from actors.steps.shared.save_costs import FIRST_SAVE_S, follows_cost
-from actors.steps.shared.setup import is_due
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import CHECKPOINT_INTERVAL, SNAPSHOT_INTERVAL
 
@@ -165,99 +156,3 @@ class CheckpointSchedule:
 
     def _follows_change(self, commit: int, length: int) -> bool:
         return any(change.step == commit - length for change in self._context.decision.changes)
-
-
-# Which checkpoints exist, as a participant learns it from announcements and from listings of the store.
-
-
-class KnownCheckpoints:
-    """Writes what is known of finished checkpoints into `context.saved`, for `CheckpointSaver`.
-
-    Where voters may lie, a peer's announcement is only a reason to list the store. Otherwise a false one would let
-    the run end without its last checkpoint.
-    """
-
-    def __init__(self, context: StepContext) -> None:
-        self._context = context
-        self._announced: dict[str, tuple[int, int]] = {}
-        """Peer -> the newest checkpoint that was looked for in the store because of it."""
-        self._claimed: dict[str, tuple[int, int, bytes]] = {}
-        """Peer -> that checkpoint with the hash that it has named, if the run is sealed."""
-
-    def forget_peer(self, peer: str) -> None:
-        """Forget what a peer has announced."""
-        self._announced.pop(peer, None)
-        self._claimed.pop(peer, None)
-
-    def is_news(self, message: CheckpointAnnounced) -> bool:
-        """Whether an announcement is valid, and newer than the newest checkpoint. If not, it counts as ignored."""
-        context = self._context
-        place = (message.timeline, message.commit)
-        if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
-            context.ignore("an impossible or known checkpoint")
-            return False
-        if context.setup.checkpoint.is_sealed and not message.failure and len(message.manifest) != HASH_BYTES:
-            context.ignore("a sealed checkpoint without the hash of its manifest")
-            return False
-        return True
-
-    def note(self, peer: str, message: CheckpointAnnounced) -> bool:
-        """Take an announcement that `is_news`, and return whether its checkpoint now counts as existing."""
-        context = self._context
-        place = (message.timeline, message.commit)
-        if message.failure:
-            context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
-            return False
-        if not context.setup.checkpoint_interval:
-            context.notify(CheckpointElsewhere(message.commit))
-            if has_store(context, peer):
-                context.saved.announced = max(context.saved.announced, place)
-        if context.view.tolerated and peer != context.me.peer_id:
-            if place > self._announced.get(peer, NO_CHECKPOINT):
-                self._announced[peer] = place
-                self._claimed[peer] = (*place, message.manifest)
-                if context.setup.checkpoint_interval:
-                    context.out.append(effects.ListCheckpoints())
-            return False
-        context.saved.newest_checkpoint = place
-        note_manifest(context, place, message.manifest)
-        return True
-
-    def list_again(self) -> None:
-        """Look for announced checkpoints again. In a club, the copy of a manifest may come after its announcement."""
-        context = self._context
-        is_awaited = max(self._announced.values(), default=NO_CHECKPOINT) > context.saved.newest_checkpoint
-        if is_awaited and context.setup.checkpoint_interval:
-            context.out.append(effects.ListCheckpoints())
-
-    def take_listing(self, event: events.CheckpointsListed) -> None:
-        """Take the checkpoints in the store, without those of abandoned timelines and earlier runs.
-
-        A sealed one counts only with the manifest that a decision or a member has named.
-        """
-        context = self._context
-        found = event.found
-        if context.setup.checkpoint.is_sealed:
-            is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
-            claimed = set(event.manifests if is_own else self._claimed.values())
-            for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
-                note_manifest(context, (timeline, commit), manifest)
-            if is_own:  # decisions name only the last few, of which none may be whole
-                oldest = min(context.saved.manifests, default=NO_CHECKPOINT)
-                context.saved.older_manifests = {one[:2]: one[2] for one in event.manifests if one[:2] < oldest}
-            found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
-        context.saved.listed_at = context.now
-        context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))
-        context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
-
-    def is_settled(self, commit: int) -> bool:
-        """Whether a commit's checkpoint exists, or has failed. Without a store, others' word is taken for it."""
-        context = self._context
-        place = (context.timeline_of(commit), commit)
-        if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
-            return True
-        if context.setup.checkpoint_interval:
-            return False
-        announced = any(place <= said for peer, said in self._announced.items() if has_store(context, peer))
-        holders = writers(context, context.decision.holders)
-        return announced or not holders or bool(without_store(context, holders))

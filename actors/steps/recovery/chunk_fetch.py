@@ -1,4 +1,4 @@
-"""Fetches a state, an average or a file from several peers at once, in chunks that are checked one by one.
+"""Fetches a state or an average from several peers at once, in chunks that are checked one by one.
 
 Each chunk is requested once, from the provider with the fewest outstanding chunks. If a provider is lost, its
 outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In a run
@@ -7,105 +7,14 @@ with holders, providers that are done are also asked for the last chunks of the 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
 
 import numpy as np
 
 from actors.steps.averaging.formats import AverageFormat
-from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateOffer, TransferKind
-from actors.steps.shared.arrays import HASH_BYTES, SMALLEST, Chunk, Float32, digest, largest_chunk
-
-# States and averages in chunks that are checked one by one.
-
-
-MAX_PROVIDERS = 3
-"""Replicas that one participant of a large mesh asks at a time."""
-MAX_CHUNKS = 2048
-"""Chunks of one state while they are smaller than `CHUNK` elements."""
-
-
-def state_chunk_size(length: int, smallest: int = SMALLEST) -> int:
-    """Return the elements of the chunks of a state.
-
-    Args:
-        length: elements of the state.
-        smallest: elements of a chunk at least.
-    """
-    return min(largest_chunk(length), max(smallest, -(-length // MAX_CHUNKS)))
-
-
-@dataclass(frozen=True)
-class Chunking:
-    """How a vector is cut."""
-
-    length: int
-    """Elements of the vector."""
-    size: int
-    """Elements of all chunks but the last."""
-
-    @property
-    def count(self) -> int:
-        """How many chunks there are."""
-        return -(-self.length // self.size)
-
-    def elements(self, chunk: int) -> int:
-        """Elements of chunk number `chunk`; 0 where there is none."""
-        return max(0, min(self.size, self.length - chunk * self.size)) if chunk >= 0 else 0
-
-    def cut(self, values: Float32, chunk: int) -> Float32:
-        """Chunk number `chunk` of a vector; a view."""
-        return values[chunk * self.size : (chunk + 1) * self.size]
-
-    def hashes(self, values: Float32) -> tuple[bytes, ...]:
-        """Hash of each chunk of a vector."""
-        return tuple(digest(self.cut(values, chunk)) for chunk in range(self.count))
-
-    def fits(self, hashes: Sequence[bytes]) -> bool:
-        """Whether these can be the hashes of such a vector."""
-        return self.length > 0 and len(hashes) == self.count and all(len(one) == HASH_BYTES for one in hashes)
-
-
-def weights_chunking(nbytes: int) -> Chunking:
-    """Return how frozen weights of any type are cut: their bytes count as a vector of float32."""
-    length = -(-nbytes // 4)
-    return Chunking(length, state_chunk_size(length))
-
-
-class ChunksInMemory:
-    """Implements `ChunkSource` with a vector that is in memory.
-
-    Args:
-        values: the vector.
-        size: elements of a chunk.
-        hashes: of all chunks, if they are known.
-    """
-
-    def __init__(self, values: Float32, size: int = SMALLEST, hashes: tuple[bytes, ...] = ()) -> None:
-        self._values = values
-        self._chunking = Chunking(len(values), size)
-        self.hashes = hashes or self._chunking.hashes(values)
-        """The hash of each chunk."""
-
-    def read(self, chunk: int) -> Float32:
-        """Return a chunk; a view."""
-        return self._chunking.cut(self._values, chunk)
-
-
-@dataclass(frozen=True)
-class RoundedChunks:
-    """Implements `ChunkSource` with the bytes of a rounded average."""
-
-    codes: tuple[Chunk, ...]
-    hashes: tuple[bytes, ...]
-
-    def read(self, chunk: int) -> Chunk:
-        """Return the bytes of a chunk."""
-        return self.codes[chunk]
-
-
-# A state or an average that is fetched from several replicas at once. Every chunk is checked by its hash.
-
+from actors.steps.recovery.chunking import Chunking
+from actors.steps.recovery.transfer_messages import ChunkRequest, StateOffer, TransferKind
+from actors.steps.shared.arrays import Chunk, Float32, digest
 
 WINDOW = 4
 """Outstanding chunks of one provider: enough to keep its link busy, too few to fill its queue."""
@@ -335,95 +244,3 @@ class Transfers:
         """Drop everything."""
         self.state = None
         self.averages.clear()
-
-
-# Bytes that are fetched from peers into memory: a roster, a tokenizer, or a file of a checkpoint.
-#
-# States and frozen weights use the same messages and the same `ChunkRequests`, but go to the disk chunk by chunk.
-
-
-PAGE_BYTES = 32 << 10
-"""The size of a chunk that travels with the control messages. Larger ones would delay votes on a slow uplink."""
-FILE_CHUNK_BYTES = 256 << 10
-"""The size of a chunk of a file, which travels in the background."""
-_AHEAD_S = 0.25
-"""A file is requested this far ahead, at the rate at which it has come. That covers any round trip, so a fast line is
-filled. More would keep small files waiting behind it on a slow one."""
-_WIDEST_WINDOW = 64
-
-
-def page(request: ChunkRequest, data: bytes) -> ChunkPage:
-    """Return the answer to a request for a part of these bytes. Without bytes, it says that they are not here."""
-    start = request.chunk * PAGE_BYTES
-    return ChunkPage(request.part, request.name, request.chunk, data[start : start + PAGE_BYTES] if start >= 0 else b"")
-
-
-class Download(ChunkRequests):
-    """Asks one provider at a time, since only the whole has a hash. One that fails or is silent is dropped.
-
-    Args:
-        part: what kind of bytes they are.
-        name: their hash, by which providers find them.
-        length: their number.
-        patience_s: the time that a provider has for the next chunk.
-    """
-
-    def __init__(self, part: TransferKind, name: bytes, length: int, patience_s: float) -> None:
-        super().__init__(Chunking(length, FILE_CHUNK_BYTES if part is TransferKind.FILE else PAGE_BYTES))
-        self.part = part
-        self.name = name
-        self.length = length
-        self._patience_s = patience_s
-        self._chunks: dict[int, bytes] = {}
-        self.senders: set[str] = set()
-        """The peers that have sent the chunks that are here."""
-        self._refused: set[str] = set()
-        self.due = 0.0
-        """When the provider that is asked counts as silent."""
-
-    def offered(self, peers: Iterable[str]) -> None:
-        """Add providers, which are asked after the known ones."""
-        self.providers = list(dict.fromkeys([*self.providers, *(one for one in peers if one not in self._refused)]))
-
-    def requests(self, now: float) -> list[tuple[str, ChunkRequest]]:
-        """Return the requests to send, each with its provider. Without `providers` afterwards, it has failed."""
-        for peer in self.outstanding if now >= self.due else ():
-            self.without(peer)
-        if not self.outstanding:
-            self.due = now + self._patience_s
-            if not self.begun:
-                self.began = now
-        load: dict[str, int] = {}
-        self.owed(load)
-        asked = self.ask(self.providers[:1], load, self._window(now))
-        return [(peer, ChunkRequest(self.part, 0, chunk, self.name)) for peer, chunk in asked]
-
-    def _window(self, now: float) -> int:
-        """Pages travel with the control messages, so their window stays small."""
-        if self.part is not TransferKind.FILE or now <= self.began:
-            return WINDOW
-        chunks_per_s = len(self._chunks) / (now - self.began)
-        return max(WINDOW, min(_WIDEST_WINDOW, int(chunks_per_s * _AHEAD_S)))
-
-    def take(self, now: float, peer: str, chunk: int, data: bytes) -> None:
-        """Take an answer, if it was asked for."""
-        if not self.is_owed(chunk, peer):
-            return
-        if len(data) != self._chunking.elements(chunk):
-            self.without(peer)
-            return
-        self._chunks[chunk] = data
-        self.due = now + self._patience_s
-        self.senders.add(peer)
-        self.add(chunk)
-
-    def data(self) -> bytes:
-        """Return all bytes of a complete download. The caller compares their hash."""
-        return b"".join(self._chunks[chunk] for chunk in sorted(self._chunks))
-
-    def again(self) -> Download:
-        """Return a new download without those who have sent these bytes, because they are wrong."""
-        other = Download(self.part, self.name, self.length, self._patience_s)
-        other._refused = self._refused | self.senders
-        other.offered(self.providers)
-        return other

@@ -12,14 +12,8 @@ from functools import partial
 
 from actors.run_events.parameters import FetchOutrun, ParametersDiffer, StateFetched, TransferDamaged
 from actors.steps.averaging.formats import AverageFormat, format_of_step
-from actors.steps.recovery.chunk_fetch import (
-    AverageFetch,
-    ChunkFetch,
-    Chunking,
-    RoundedFetch,
-    Transfers,
-    state_chunk_size,
-)
+from actors.steps.recovery.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch, Transfers
+from actors.steps.recovery.chunking import Chunking, state_chunk_size
 from actors.steps.recovery.deadlines import await_load
 from actors.steps.recovery.transfer_messages import (
     ChunkRequest,

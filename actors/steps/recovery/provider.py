@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from actors.run_events.parameters import StateNotProvided, StateProvided, StateRefused
 from actors.steps.averaging.formats import without_values
 from actors.steps.consensus.membership_messages import RequestDenied
-from actors.steps.recovery.chunk_fetch import ChunksInMemory, RoundedChunks
+from actors.steps.recovery.chunking import ChunksInMemory, RoundedChunks
 from actors.steps.recovery.transfer_messages import (
     ChunkRequest,
     ChunkUnavailable,

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from actors.steps.shared.carried_speeds import carried_speeds
 from actors.steps.shared.checkpoint_rules import is_last_with_store
 from actors.steps.shared.placement_policy import MIN_GAIN, Move
-from actors.steps.shared.stage_assignment import carried_speeds, pending, within_share
+from actors.steps.shared.stage_assignment import pending, within_share
 from actors.steps.shared.step_state import StepContext
 
 RESERVED_GAIN = 1.02

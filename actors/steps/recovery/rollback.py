@@ -22,25 +22,15 @@ from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.shared.checkpoint_rules import (
-    best_after_rollback,
-    is_guest,
-    known_manifests,
-    manifests_to_name,
-    without_store,
-)
+from actors.steps.shared.best_step_rules import best_after_rollback
+from actors.steps.shared.checkpoint_rules import is_guest, without_store
 from actors.steps.shared.effects import ListCheckpoints
 from actors.steps.shared.founders import founders_among
+from actors.steps.shared.named_manifests import known_manifests, manifests_to_name
+from actors.steps.shared.remembered_losses import spike_in
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
 from actors.steps.shared.stage_assignment import may_hold
-from actors.steps.shared.steering_rules import (
-    changes_at,
-    is_valid,
-    may_skip,
-    ordered_change,
-    samples_until,
-    spike_in,
-)
+from actors.steps.shared.steering_rules import changes_at, is_valid, may_skip, ordered_change, samples_until
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import new_member, with_voters
 from sharding.plan.steering import CHECKPOINT_INTERVAL, Change

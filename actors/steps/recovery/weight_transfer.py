@@ -12,7 +12,8 @@ from collections import Counter
 from functools import partial
 
 from actors.run_events.weights import WeightsAwaited, WeightsDamaged, WeightsFetching, WeightsOverdue
-from actors.steps.recovery.chunk_fetch import Chunking, ChunkRequests, weights_chunking
+from actors.steps.recovery.chunk_fetch import ChunkRequests
+from actors.steps.recovery.chunking import Chunking, weights_chunking
 from actors.steps.recovery.provider import may_receive
 from actors.steps.recovery.transfer_messages import (
     ChunkRequest,

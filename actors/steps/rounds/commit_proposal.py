@@ -14,25 +14,28 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 
 from actors.migrations.levels import LAST_LEVEL
-from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, LocalSteps, StepProfile, StepTimeline
+from actors.steps.consensus.bitmaps import from_bitmap, to_bitmap
+from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.room import MAX_PROFILES
+from actors.steps.rounds.record_bounds import MAX_COUNT, MAX_TEXT
 from actors.steps.shared.arrays import same_squares
-from actors.steps.shared.checkpoint_rules import best_of_record, manifests_to_name
+from actors.steps.shared.best_step_rules import best_of_record
 from actors.steps.shared.founders import founders_among
+from actors.steps.shared.named_manifests import manifests_to_name
+from actors.steps.shared.remembered_losses import losses_after
 from actors.steps.shared.save_costs import snapshot_is_due
-from actors.steps.shared.steering_rules import losses_after
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import with_voters
-from sharding.plan.named_sums import NO_SUMS, LoadSigns, Metrics, NamedSums, are_metrics, load_signs, step_metrics
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, Metrics, NamedSums, load_signs, step_metrics
 
 KEPT_SENDERS = 8
 """The most senders that a profile keeps in a commit record."""
@@ -320,91 +323,3 @@ def _with_few_senders(profile: StepProfile) -> StepProfile:
 
 def _mean(values: Sequence[float]) -> float | None:
     return sum(values) / len(values) if values else None  # math.fsum raises an error for huge values
-
-
-# Bounds of the figures that go into a commit record. Within them, a decision can be sent, stored and shown.
-
-
-MAX_COUNT = 2**48
-"""The limit for the bytes that a participant sends in a step, and for its tokens/s. The sum over all fits 64 bits."""
-MAX_FIGURE = 1e30
-"""The limit for the FLOPs and seconds in a profile."""
-MAX_TEXT = 128
-"""Length of a name, a hash or a signature."""
-MAX_SENDERS = 64
-"""The maximum number of senders in a profile."""
-
-# The limits for the length of one time slice in a profile's `StepTimeline`.
-MIN_SLICE_S = 1e-6
-MAX_SLICE_S = 1e6
-
-
-def are_counts(values: Iterable[float]) -> bool:
-    """Whether these can be bytes or speeds of a participant."""
-    return all(0 <= value <= MAX_COUNT for value in values)
-
-
-def is_profile(profile: StepProfile) -> bool:
-    """Whether a profile is small, and its figures are numbers."""
-    figures = (*(getattr(profile, name) for name in SUMMED), *profile.arriving.values(), profile.peak_flops)
-    figures += (profile.up_bytes_per_s, profile.down_bytes_per_s, profile.sending, profile.receiving)
-    small = len(profile.arriving) <= MAX_SENDERS and all(len(name) <= MAX_TEXT for name in profile.arriving)
-    return small and all(abs(value) <= MAX_FIGURE for value in figures) and _is_timeline(profile.timeline)
-
-
-def _is_timeline(timeline: StepTimeline | None) -> bool:
-    if timeline is None:
-        return True
-    slices = timeline.devices + timeline.links
-    small = len(timeline.devices) == len(timeline.links) <= MAX_SLICES and slices.isascii()
-    return small and MIN_SLICE_S <= timeline.slice_s <= MAX_SLICE_S
-
-
-def is_round(context: StepContext, record: CommitRecord) -> bool:
-    """Whether a record has local steps exactly if the current step begins a round of them, and they are consistent."""
-    setup = context.setup
-    local = record.local_steps
-    if local is None or not context.is_local(context.step):
-        return local is None and record.round is None and not context.is_local(context.step)
-    return (
-        0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
-        and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)
-        and _names_workers(context, record, local)
-        and all(is_below(bitmap, len(local.losses) * local.microbatches) for bitmap in local.counted.values())
-    )
-
-
-def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
-    """Whether this can be the work of this many steps."""
-    setup = context.setup
-    return packed.fits(steps, setup.num_microbatches, setup.stages)
-
-
-def _names_workers(context: StepContext, record: CommitRecord, local: LocalSteps) -> bool:
-    if local.packed is None:
-        return local.counted.keys() == record.stages.keys()
-    names_all = not local.counted and set(local.packed.names) == record.stages.keys()
-    return names_all and is_packed_work(context, local.packed, len(local.losses))
-
-
-def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:
-    """Whether an honest leader can have made the record of a proposed commit, from reports within these bounds."""
-    stages = {member.name: member.stage for member in decision.members}
-    named = {record.leader, *record.counted, *record.hashes, *record.throughput, *record.sources, *record.profiles}
-    lists = (record.sources, decision.holders, decision.receipts)
-    return (
-        (record.commit, record.slot, record.era) == (decision.step, decision.slot, len(decision.rollbacks))
-        and named <= stages.keys()
-        and record.stages.items() <= stages.items()
-        and all(len(entries) <= len(stages) for entries in lists)
-        and all(len(indices) <= context.setup.num_microbatches for indices in record.counted.values())
-        and all(len(text) <= MAX_TEXT for text in (*record.hashes.values(), *decision.holders))
-        and all(len(receipt) <= MAX_TEXT for receipt in decision.receipts.values())
-        and len(record.set_losses) in (0, context.setup.train.scored_sets)
-        and len(record.boundary_bytes) < context.setup.stages
-        and len(decision.averages) <= context.setup.stages
-        and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
-        and are_counts((record.dropped_tokens, record.direct_bytes, record.max_attention_logit or 0.0))
-        and all(map(is_profile, record.profiles.values()))
-        and are_metrics(record.metrics, decision.load_signs, context.setup.model.balanced_layers)
-    )

@@ -6,10 +6,12 @@ import struct
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
+from actors.steps.consensus.bitmaps import from_bitmap, is_below, to_bitmap
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.flow_orders import FlowAverage
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
-from actors.steps.consensus.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
-from actors.steps.consensus.planned_route import ORIGIN, FlowAverage, RouteTable, is_rerouted
+from actors.steps.consensus.packed_work import PackedWork
+from actors.steps.consensus.planned_route import ORIGIN, RouteTable, is_rerouted
 
 Rows = dict[int, tuple[int, ...]]
 

@@ -14,10 +14,12 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.view_change import awaits_save, lets_leave
-from actors.steps.rounds.averages import AveragingRounds
+from actors.steps.rounds.average_phase import BaseAveragePhase
+from actors.steps.rounds.exact_averages import AveragingRounds
 from actors.steps.rounds.exact_planner import Planner
 from actors.steps.rounds.led_slot import LedSlot
-from actors.steps.rounds.phases import DONE_DEPTH, BaseAveragePhase, BaseWorkPhase, LeaderPhase
+from actors.steps.rounds.phases import LeaderPhase
+from actors.steps.rounds.work_phase import DONE_DEPTH, BaseWorkPhase
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.shard_jobs import Purpose

@@ -30,7 +30,8 @@ from actors.steps.rounds.planner import Key, RoundPlanner
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.policies import ValidationPolicy
-from actors.steps.shared.route_choice import RouteChoice, Unreachable, connected, find_route
+from actors.steps.shared.reachability import Unreachable, connected, find_route
+from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import MAX_DOUBLINGS

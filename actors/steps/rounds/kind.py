@@ -11,7 +11,7 @@ from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAve
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
-from actors.steps.rounds.averages import AveragingRounds
+from actors.steps.rounds.exact_averages import AveragingRounds
 from actors.steps.rounds.exact_phases import AveragePhase, ExactSlot, WorkPhase
 from actors.steps.rounds.exact_planner import Planner
 from actors.steps.rounds.led_slot import LedSlot

@@ -13,7 +13,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.packed_work import added_bytes
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.shared.checkpoint_rules import has_store, others_have_store
-from actors.steps.shared.setup import is_due, planned_length
+from actors.steps.shared.round_lengths import is_due, planned_length
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.pairs import NO_TALLY, PairTally

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.proof import DecisionProofs, Work
-from actors.steps.consensus.schema import digest
 from actors.steps.shared.arrays import average_digest, same_squares
 from actors.steps.shared.policies import ReduceTree
 from actors.steps.shared.step_state import StepContext

@@ -21,7 +21,8 @@ from actors.steps.consensus.membership_messages import ChangeOrder
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.shared.effects import Effect, Send
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.route_choice import RouteChoice, Unreachable
+from actors.steps.shared.reachability import Unreachable
+from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.shard_jobs import Payload
 
 

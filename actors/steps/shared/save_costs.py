@@ -15,7 +15,8 @@ from collections import defaultdict, deque
 from dataclasses import dataclass
 from statistics import median
 
-from actors.steps.shared.setup import StepSetup, is_due
+from actors.steps.shared.round_lengths import is_due
+from actors.steps.shared.setup import StepSetup
 from sharding.plan.steering import CHECKPOINT_INTERVAL, SNAPSHOT_INTERVAL
 from sharding.train_config import LostStagePolicy
 

@@ -7,77 +7,44 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort, ChangeOrder
-from actors.steps.consensus.messages import Decided, History, answer
+from actors.steps.consensus.messages import Decided
+from actors.steps.consensus.missed_decisions import History, answer
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNumber, RouteTable
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.shared.absence_policy import AbsencePolicy
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.custody_policy import CustodyPolicy
-from actors.steps.shared.effects import Effect, Failed, Notify, Offload, Send
+from actors.steps.shared.effects import Effect, Failed, Notify, Send
 from actors.steps.shared.endpoints import Endpoint
-from actors.steps.shared.events import LeaveOverdue, OffloadDone
-from actors.steps.shared.faults import FaultRecord
+from actors.steps.shared.events import LeaveOverdue
+from actors.steps.shared.fault_record import FaultRecord
 from actors.steps.shared.hooks import Hooks
 from actors.steps.shared.known_copies import KnownCopies
 from actors.steps.shared.measured_speeds import MeasuredSpeeds
+from actors.steps.shared.offloads import Offloads
 from actors.steps.shared.placement_policy import PlacementPolicy
 from actors.steps.shared.policies import CheckFindings, MeshPolicy, RecoveryRules, TensorPaths, TrustPolicy
+from actors.steps.shared.round_lengths import has_local_steps
 from actors.steps.shared.save_costs import SaveCosts
-from actors.steps.shared.setup import StepSetup, has_local_steps
+from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.shard_jobs import Payload, Purpose
 from actors.steps.shared.spikes import LossHistory
 from actors.steps.shared.timers import AdaptiveTimeouts
 from checkpoint.format.best_step import BestStep
 from checkpoint.states.snapshot_folder import MAX_ROUNDS
 from sharding.plan.named_sums import LoadSigns
-
-# Arithmetic on large chunks that runs beside the control thread, and who waits for its results.
-
-
-class Offloads:
-    """The `Offload` effects under way. Whoever starts one also bounds their number."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._waiting: dict[int, tuple[object, Callable[[Any], None]]] = {}
-
-    def start(self, owner: object, work: Callable[[], Any], then: Callable[[Any], None]) -> Offload:
-        """Return the effect for this work. `then` gets its result in a later event."""
-        self._count += 1
-        self._waiting[self._count] = owner, then
-        return Offload(self._count, work)
-
-    def is_awaited_by(self, owner: object) -> bool:
-        """Whether any work of this owner is under way."""
-        return any(one is owner for one, _ in self._waiting.values())
-
-    def cancel(self, owner: object) -> None:
-        """Drop the results of this owner's work."""
-        self._waiting = {number: entry for number, entry in self._waiting.items() if entry[0] is not owner}
-
-    def finish(self, event: OffloadDone) -> None:
-        """Hand a result over, unless it is cancelled. Raises the error that the work has met."""
-        if event.number not in self._waiting:
-            return
-        _, then = self._waiting.pop(event.number)
-        if event.error is not None:
-            raise event.error
-        then(event.result)
-
-
-# The context, and the records inside it.
-
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The proofs by which a decision removes a member for good, or pardons it. Every voter checks them.
+"""The proofs of wrong work, by which a decision convicts a member. Every voter checks them.
 
 benchmarks/studies/protocols.md says what honest machines differ by. Old decisions are verified by these limits, so
 they may only become lower.
@@ -10,19 +10,18 @@ own change.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import combinations
 from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
-from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
-from actors.steps.consensus.evidence import MAX_PARDONED, Evidence, Pardon, SignedAnswer, TwinFinding
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.digests import digest
+from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.proof import DecisionProofs
-from actors.steps.consensus.schema import digest
 from actors.steps.shared.arrays import PROJECTIONS, vector_norm
-from actors.steps.shared.step_state import StepContext
 
 TOLERANCE = 0.1
 """The tolerance of the `distance` between results of the same weights."""
@@ -212,68 +211,3 @@ def grounds(evidence: Evidence) -> str:
         return f"{len(evidence.parts)} other replicas found its parts of the average of an impossible size"
     kind = "a gradient" if answer.is_gradient else "an activation"
     return f"it has signed {kind} that {len(evidence.twins)} other replicas compute otherwise"
-
-
-# When a decision may lift a conviction. Pure functions.
-
-
-def is_valid(context: StepContext, pardon: Pardon) -> bool:
-    """Whether the owner has signed a pardon for a conviction that stands. One that was used before does not count."""
-    known = context.decision
-    return (
-        pardon.peer in known.convicted
-        and known.pardoned_until(pardon.peer) < pardon.step_id <= context.step_id
-        and len(pardons_with(known, pardon)) <= MAX_PARDONED
-        and context.is_owners(pardon.text(context.setup.run_id), pardon.signature)
-    )
-
-
-def pardons_with(known: Decision, pardon: Pardon) -> tuple[Pardon, ...]:
-    """Return the pardons of the decision that grants a further one."""
-    return (*(one for one in known.pardons if one.peer != pardon.peer), pardon)
-
-
-def pardons_error(context: StepContext, decision: Decision) -> str:
-    """Return why a voter refuses the pardons of a proposal; empty if it does not."""
-    known = context.decision
-    pardons = decision.pardons
-    if pardons == known.pardons:
-        return ""
-    if pardons and pardons == pardons_with(known, pardons[-1]) and is_valid(context, pardons[-1]):
-        return ""
-    return "it changes the pardons without the signature of the run's owner"
-
-
-# Leaders that make two proposals with one ballot. Their signatures prove it, so a decision removes them for good.
-#
-# A voter sees one proposal of a lying leader, as each gets its own. So voters tell the next leader what they have seen.
-
-
-def see(context: StepContext, proposal: SignedProposal) -> bool:
-    """Remember a proposal; returns whether the owner of its ballot has signed it for the slot under way."""
-    leader = context.view.ballot_owner(context.paxos.slot, proposal.ballot).peer_id
-    if proposal.slot != context.paxos.slot or not context.proofs.has_proposed(leader, proposal):
-        return False
-    first = context.proposals.setdefault(proposal.ballot, proposal)
-    proof = Equivocation(first, proposal)
-    if first.digest != proposal.digest and context.proofs.proves_lie(leader, proof):
-        context.proven_liars.setdefault(leader, proof)
-    return True
-
-
-def newest(context: StepContext) -> SignedProposal | None:
-    """Return the proposal with the highest ballot that was seen in the slot under way."""
-    return context.proposals[max(context.proposals)] if context.proposals else None
-
-
-def removals_error(
-    context: StepContext, before: Mapping[str, Equivocation], after: Mapping[str, Equivocation], members: Iterable[str]
-) -> str:
-    """Why a decision that removes these liars must not be accepted; empty if it may be."""
-    if any(after.get(peer) != proof for peer, proof in before.items()):
-        return "a participant that has lied would be forgotten"
-    for peer, proof in after.items():
-        if peer not in before and not context.proofs.proves_lie(peer, proof):
-            return f"nothing proves that {context.name(peer)} has lied"
-    back = sorted(after.keys() & set(members))
-    return f"{context.name(back[0])} has lied, and would have a vote" if back else ""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import Voter, choose_committee
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committee import choose_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.migrations.committees import is_proposal_without_committee, lacks_committee

@@ -14,7 +14,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.group import Array, BuiltStage, JobResult, ShardTimes
 from actors.shards.operations import Answer, Operation
 from actors.shards.recompute import cost_of
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import PROJECTIONS, KeptGradient, sum_of_squares
 from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind

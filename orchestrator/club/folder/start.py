@@ -8,7 +8,7 @@ from pathlib import Path
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK, noted_stage_bytes
-from actors.steps.member.departure import SNAPSHOT_BYTES_PER_S
+from actors.steps.member.interruption import SNAPSHOT_BYTES_PER_S
 from checkpoint.sealing.format.charter import Charter
 from checkpoint.storage.file_lock import is_locked
 from orchestrator.club.folder.stored_state import RESTORED, last_members

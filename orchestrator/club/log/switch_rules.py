@@ -7,7 +7,7 @@ import json
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import founding_text
+from actors.steps.consensus.committee import founding_text
 from actors.transport.security.identity import authority_id, is_signed
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import OWNER

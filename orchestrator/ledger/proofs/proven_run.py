@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
 
-from actors.steps.consensus.committed_view import CommittedView, with_founding_committee
+from actors.steps.consensus.committed_view import CommittedView
+from actors.steps.consensus.committee import with_founding_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision

@@ -12,7 +12,7 @@ from itertools import count
 from operator import attrgetter
 
 from actors.steps.consensus.contributors import MachineName
-from actors.steps.shared.faults import LONGEST_SUSPENSION
+from actors.steps.shared.fault_record import LONGEST_SUSPENSION
 from orchestrator.open_run.admission.look_alikes import plain, skeletons
 
 MAX_WAITING = 10_000

@@ -11,12 +11,14 @@ from statistics import median_high
 
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
-from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from actors.steps.open_run import settings as open_settings
 from actors.steps.open_run.flowing.useful_uplink import MBIT, Offer, needed_uplink
 from actors.steps.open_run.trust.roles import HOLDER
 from actors.steps.rounds.led_slot import PauseReason
-from actors.steps.shared.faults import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
+from actors.steps.shared.fault_record import PATIENT_ROUNDS
+from actors.steps.shared.faults import USUAL_ROUNDS
+from actors.steps.shared.suspensions import suspensions_in
 from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig
 from orchestrator.open_run.admission.door import LEAVING_S, Door, Entry

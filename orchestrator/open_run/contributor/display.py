@@ -21,7 +21,7 @@ from actors.limits.allowance import Allowance
 from actors.limits.config import LimitsConfig
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
-from actors.steps.shared.faults import suspensions_in
+from actors.steps.shared.suspensions import suspensions_in
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.telemetry.format.text import count, shorten, size
 from orchestrator.telemetry.incidents.incident import Incident

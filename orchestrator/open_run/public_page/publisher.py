@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from actors.interface.status import ContributorStatus, Event, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName, public_name
-from actors.steps.shared.faults import suspensions_in
+from actors.steps.shared.suspensions import suspensions_in
 from actors.transport.security.identity import Owner, authority_id
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.install_line import install_command

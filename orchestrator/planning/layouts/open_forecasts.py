@@ -18,7 +18,7 @@ import numpy.typing as npt
 from actors.interface.spec import ParticipantSections
 from actors.open_run.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
-from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
+from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.open_run import settings as open_settings
 from actors.steps.open_run.settings import has_holders
 from actors.steps.pipeline.schedules import schedule_of

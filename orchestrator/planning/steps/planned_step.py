@@ -15,7 +15,7 @@ from statistics import fmean, median
 import numpy as np
 
 from actors.steps.averaging.ownership import sent_vectors, weights_for
-from actors.steps.consensus.committed_view import COMMITTEE_SIZE
+from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
 from actors.steps.large_mesh.grid import grid_weights
 from actors.steps.large_mesh.size import LINK_SHARE

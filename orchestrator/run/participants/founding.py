@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from actors.membership.view import Member
-from actors.steps.consensus.committed_view import founding_text
+from actors.steps.consensus.committee import founding_text
 from actors.transport.security.identity import Owner
 from orchestrator.config.loading import shared_values
 from orchestrator.config.roster import voters_of

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from operator import attrgetter
 
 from actors.run_events.settings import SettingNotApplied
-from actors.steps.shared.setup import RARE_ROUNDS, equal_length
+from actors.steps.shared.round_lengths import RARE_ROUNDS, equal_length
 from orchestrator.artifacts.saved.saved_tokenizer import sentencepiece_of
 from orchestrator.config.custom_codec import codec_flaw, may_continue
 from orchestrator.config.extension import CONFIG_EXTENSIONS

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from actors.steps.averaging.formats import AverageFormat, average_format
-from actors.steps.consensus.commit_record import AveragedChunks, Timing
+from actors.steps.consensus.round_trace import AveragedChunks, Timing
 from orchestrator.run.reference.routes import Route
 from sharding.codecs.gradient_layout import GradientLayout
 

@@ -19,7 +19,7 @@ from torch.nn.utils import get_total_norm, parameters_to_vector
 
 from actors.interface.token_source import TokenSource
 from actors.steps.averaging.in_process import sum_of_replicas
-from actors.steps.consensus.commit_record import RoundTrace, Timing
+from actors.steps.consensus.round_trace import RoundTrace, Timing
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.flowing import Part, Pass, Seat, clipped_average, in_order, passes_of
 from orchestrator.run.reference.plain_average import PlainAverage

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from actors.steps.consensus.commit_record import AveragedChunks, RoundTrace, Timing
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.packed_work import PackedWork
+from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig

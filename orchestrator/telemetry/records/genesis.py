@@ -13,7 +13,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from actors.steps.consensus.committed_view import CommittedView, Voter, founding_text
+from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.committee import founding_text
 from orchestrator.migrations.stored_settings import as_hashed, completed_sections
 
 

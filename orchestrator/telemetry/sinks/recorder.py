@@ -19,7 +19,7 @@ from actors.run_events.driver import EventsSkipped
 from actors.shards.profiler import TIMELINE_EVERY
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.shared.setup import is_due
+from actors.steps.shared.round_lengths import is_due
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.environment.output.files import Journal
 from orchestrator.environment.output.ranges import Ranges

@@ -14,7 +14,7 @@ from rich.text import Text
 from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.run_events.leadership import too_few_voters
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.shared.faults import suspensions_in
+from actors.steps.shared.suspensions import suspensions_in
 from orchestrator.environment.output.files import plain
 from orchestrator.telemetry.format.layout import describe_boundaries
 from orchestrator.telemetry.format.states import empty_stages, group_name, members_with_other_view

@@ -8,7 +8,7 @@ import pytest
 
 from actors.shards.profiler import TimelineRecorder
 from actors.steps.consensus.commit_record import DeviceState, LineState, StepProfile, StepTimeline
-from actors.steps.rounds.commit_proposal import is_profile
+from actors.steps.rounds.record_bounds import is_profile
 
 
 def test_slices_double_until_the_step_fits_and_keep_what_was_recorded() -> None:

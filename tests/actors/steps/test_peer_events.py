@@ -11,7 +11,7 @@ from actors.steps.consensus.leader_messages import Plan, ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RemoveVoters
 from actors.steps.consensus.messages import Decided, DecisionRequest, Prepare, Promise
 from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, PartWritten
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.transfer_messages import ChunkRequest, StateOffer, StateRequest, TransferKind
 from actors.steps.shared.effects import ExportState, SavePart
 from actors.steps.shared.events import PartSaved, PeerLost, PeerUp, StateExported, Tick

@@ -11,7 +11,7 @@ from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest
 from actors.steps.consensus.messages import DecisionRequest, Prepare
 from actors.steps.pipeline.messages import MicrobatchLate
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.transfer_messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
 from actors.steps.shared.effects import Departed, ExportGradient, ExportState, RestartShards, SuspectPeer
 from actors.steps.shared.events import Computed, GradientExported, LeaveRequested, StateExported, Tick

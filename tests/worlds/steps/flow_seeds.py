@@ -13,7 +13,8 @@ import sys
 from collections import Counter
 from typing import Any
 
-from actors.steps.consensus.commit_record import CommitRecord, RoundTrace, Timing
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.round_trace import RoundTrace, Timing
 from actors.steps.shared import effects
 from actors.steps.shared.setup import ConsensusConfig
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose

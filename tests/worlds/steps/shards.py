@@ -11,7 +11,7 @@ import numpy as np
 from actors.interface.fault_schedule import Lie
 from actors.shards.recompute import cost_of
 from actors.steps.protocol import StepProtocol
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import KeptGradient, digest
 from actors.steps.shared.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose

@@ -11,11 +11,14 @@ from itertools import chain
 from actors.run_events.planning import CodecNotLearned
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
-from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord
+from actors.steps.consensus.bitmaps import to_bitmap
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.flow_orders import FlowAverage, StageParts, SumsSource
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.packed_work import PackedWork, to_bitmap
-from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, StageParts, SumsSource
+from actors.steps.consensus.packed_work import PackedWork
+from actors.steps.consensus.planned_route import Attempt, PlanNumber
+from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.large_mesh.grid import Grid, flowing_grid_of, grid_weights, seated
 from actors.steps.open_run.flowing.codec_sums import (
     boundaries_agree,
@@ -34,7 +37,8 @@ from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.averages import MAX_STALLS, RoundAverages, is_too_large
 from actors.steps.rounds.signed_averages import SIGNED_TWO, disproved
 from actors.steps.shared.arrays import same_squares
-from actors.steps.shared.faults import REMEMBERED_ROUNDS, Fault
+from actors.steps.shared.fault_record import REMEMBERED_ROUNDS
+from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.step_state import StepContext
 

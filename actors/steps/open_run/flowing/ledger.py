@@ -10,12 +10,13 @@ from statistics import fmean
 
 import numpy as np
 
-from actors.steps.consensus.commit_record import AveragedChunks, RoundTrace, Timing
+from actors.steps.consensus.bitmaps import has_bit
 from actors.steps.consensus.committed_view import Route, Voter
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.packed_work import PackedWork, has_bit
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.proof import Work
+from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
 from actors.steps.open_run.messages import PassLog
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.shard_jobs import Purpose

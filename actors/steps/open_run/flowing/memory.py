@@ -7,11 +7,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from actors.run_events.planning import WorkResumed
-from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.planned_route import Attempt, PlannedRoute, PlanNumber, SumsSource
+from actors.steps.consensus.flow_orders import SumsSource
+from actors.steps.consensus.planned_route import Attempt, PlannedRoute, PlanNumber
+from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.open_run.flowing.ledger import RoundLedger
 from actors.steps.open_run.flowing.link_shares import SiteLoad, SiteRates
 from actors.steps.open_run.flowing.pace import Pace
@@ -21,10 +23,11 @@ from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.open_run.holders.site_links import Worker, crossings, link_of
 from actors.steps.open_run.messages import PassLog, SumFault, SumsRefused
 from actors.steps.open_run.trust.judge import enter_fault, tell
-from actors.steps.shared.faults import LONGEST_HOLD, REMEMBERED_ROUNDS, Fault
+from actors.steps.shared.fault_record import LONGEST_HOLD, REMEMBERED_ROUNDS
+from actors.steps.shared.faults import Fault
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
-from actors.steps.shared.setup import is_due
+from actors.steps.shared.round_lengths import is_due
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 

@@ -15,8 +15,10 @@ from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.open_run.trust.judge import enter_fault, is_heard
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.rounds.average_phase import BaseAveragePhase
 from actors.steps.rounds.led_slot import LedSlot, PauseReason
-from actors.steps.rounds.phases import BaseAveragePhase, BaseWorkPhase, LeaderPhase
+from actors.steps.rounds.phases import LeaderPhase
+from actors.steps.rounds.work_phase import BaseWorkPhase
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.shard_jobs import Purpose

@@ -14,10 +14,12 @@ from functools import cached_property, partial
 from itertools import pairwise
 
 from actors.run_events.planning import ValidationSkipped
+from actors.steps.consensus.bitmaps import to_bitmap
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.consensus.packed_work import added_bytes, to_bitmap
-from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNumber
+from actors.steps.consensus.packed_work import added_bytes
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.open_run.flowing.blame import Blame
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.trust.roles import is_holder
@@ -27,11 +29,11 @@ from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
 from actors.steps.rounds.planner import FULL, SURELY_FITS, Key, RoundPlanner
+from actors.steps.shared.carried_speeds import memory_limits, stage_time, trip_times
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
-from actors.steps.shared.route_choice import connected, find_route
+from actors.steps.shared.reachability import connected, find_route
 from actors.steps.shared.shard_jobs import Purpose
-from actors.steps.shared.stage_assignment import memory_limits, stage_time, trip_times
 from actors.steps.shared.step_state import StepContext
 
 QUEUED = 1.5

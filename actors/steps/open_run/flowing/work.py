@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
+from actors.steps.consensus.bitmaps import has_bit
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.consensus.packed_work import has_bit
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.proof import Work, seen_work
 from actors.steps.open_run.flowing.ledger import is_among

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 
 from actors.steps.open_run.trust.roles import is_contributor, is_holder
-from actors.steps.recovery.chunk_fetch import MAX_PROVIDERS
+from actors.steps.recovery.chunking import MAX_PROVIDERS
 from actors.steps.shared.custody_policy import CustodyPolicy
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.step_state import StepContext

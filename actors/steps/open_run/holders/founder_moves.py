@@ -11,9 +11,10 @@ from actors.steps.open_run.holders.custody import ABSENCE_TIMEOUTS
 from actors.steps.open_run.holders.site_links import Worker, crossings, link_of
 from actors.steps.open_run.trust.roles import is_contributor, is_holder
 from actors.steps.recovery.rebalance import may_serve
+from actors.steps.shared.carried_speeds import carried_speeds
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.placement_policy import Move
-from actors.steps.shared.stage_assignment import carried_speeds, pending, serving
+from actors.steps.shared.stage_assignment import pending, serving
 from actors.steps.shared.step_state import StepContext
 
 OPEN_GAIN = 1.05

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from actors.steps.open_run.holders.custody import HolderCustody
 from actors.steps.open_run.holders.founder_moves import OPEN_GAIN, founder_move
 from actors.steps.open_run.trust.roles import HOLDER, is_contributor, is_holder

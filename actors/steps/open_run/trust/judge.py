@@ -31,7 +31,7 @@ from actors.steps.open_run.trust.state import state_of
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.measured_speeds import SLOWEST_UPLINK
 from actors.steps.shared.policies import LinkPolicy
-from actors.steps.shared.route_choice import Unreachable, find_route
+from actors.steps.shared.reachability import Unreachable, find_route
 from actors.steps.shared.step_state import StepContext
 
 FEWEST_WITNESSES = 2

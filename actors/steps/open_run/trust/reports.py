@@ -17,7 +17,7 @@ from actors.steps.consensus.commit_record import WAITS, WORK, StepProfile, Traff
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.open_run.trust.judge import enter_fault
 from actors.steps.open_run.trust.speeds import FAR, FEWEST_PEERS, recorded_speeds
-from actors.steps.rounds.commit_proposal import MAX_COUNT
+from actors.steps.rounds.record_bounds import MAX_COUNT
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.step_state import StepContext

@@ -17,8 +17,8 @@ from statistics import fmean, median_low
 from actors.steps.open_run.trust.judge import enter_fault
 from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.open_run.trust.state import MAX_LEAD, SpeedEvidence, SpeedLimit, Trip, state_of
+from actors.steps.shared.carried_speeds import QUEUEING
 from actors.steps.shared.faults import Fault
-from actors.steps.shared.stage_assignment import QUEUEING
 from actors.steps.shared.step_state import StepContext
 
 FAR = 32.0

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from actors.steps.club.departures import Handover
-from actors.steps.member.departure import PASSES_S, STEP_S
+from actors.steps.member.interruption import PASSES_S, STEP_S
 from actors.steps.recovery.checkpoint_messages import HandingOver
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.shared import effects

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.steps.consensus.committed_view import CommittedView, Voter, choose_committee, with_founding_committee
+from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.committee import choose_committee, with_founding_committee
 
 
 def mesh(**sizes):

@@ -12,10 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.messaging.registry import build_registry
-from actors.steps.consensus.decision import NO_ROSTER, Decision, RosterUnknownError, restored, roster_for, thinned
+from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.details import DetailsError, DetailsReader
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.roster import Edit, RosterChange, RosterError
+from actors.steps.consensus.thin_decisions import RosterUnknownError, restored, roster_for, thinned
 from tests.actors.steps.support.large import change_after, commit_after, large_view
 
 REGISTRY = build_registry()

@@ -9,7 +9,8 @@ from actors.steps.consensus.leader_messages import ReportUpdate, StartAveraging
 from actors.steps.dispatcher import Dispatcher
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.quorum import Quorum
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin

@@ -10,8 +10,9 @@ from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReportUpdate
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.dispatcher import Dispatcher
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader_election import LeaderElection
 from actors.steps.member.plan_follower import PlanFollower
+from actors.steps.member.quorum import Quorum
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver

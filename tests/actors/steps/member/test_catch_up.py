@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from actors.messaging.registry import build_registry
+from actors.steps.consensus.message_size import MAX_BYTES, MAX_ENTRIES
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import MAX_KEPT_BYTES
-from actors.steps.consensus.schema import MAX_BYTES, MAX_ENTRIES
 from actors.steps.shared.effects import Committed
 from actors.transport.wire import fields, schema
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, sent, voters

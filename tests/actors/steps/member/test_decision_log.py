@@ -14,7 +14,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Prepare, Promise
 from actors.steps.consensus.planned_route import RouteTable
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.transfer_messages import StateOffer, StateRequest
 from actors.steps.shared import effects, events
 from actors.steps.shared.shard_jobs import Purpose

@@ -9,7 +9,7 @@ import pytest
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest
 from actors.steps.consensus.messages import Accept, Decided, DecisionRequest
-from actors.steps.member.departure import SNAPSHOT_S
+from actors.steps.member.interruption import SNAPSHOT_S
 from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.shared import effects, events
 from tests.actors.steps.support.builders import (

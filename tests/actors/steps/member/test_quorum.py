@@ -9,7 +9,7 @@ import pytest
 from actors.run_events.leadership import QuorumLost, QuorumRegained, RemovalRefused, VotersRemoved
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
-from actors.steps.member.leader_election import Quorum
+from actors.steps.member.quorum import Quorum
 from actors.steps.shared.events import PeerLost
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.step_state import StepContext

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.consensus.decision import Equivocation
-from actors.steps.shared.verdict import removals_error
+from actors.steps.shared.equivocations import removals_error
 from tests.actors.steps.support.builders import context_of, decision_of, voters
 
 MEMBERS = voters(a=0, b=0, c=1, d=1)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.pipeline.member_reports import MAX_RESETS, MemberReports
-from actors.steps.shared.route_choice import disconnected
+from actors.steps.shared.reachability import disconnected
 from tests.actors.steps.support.builders import context_of, decision_of, report_of, survey_of, voters
 
 THREE = voters(a=0, b=0, c=0)

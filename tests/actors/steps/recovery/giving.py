@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.fetcher import StateFetcher
 from actors.steps.recovery.provider import StateProvider
 from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from actors.steps.recovery.chunk_fetch import AverageFetch, Chunking
+from actors.steps.recovery.chunk_fetch import AverageFetch
+from actors.steps.recovery.chunking import Chunking
 from actors.steps.recovery.transfer_messages import StateOffer, TransferKind
 from actors.steps.shared.arrays import Float32
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from actors.steps.recovery.chunk_fetch import Chunking, state_chunk_size
+from actors.steps.recovery.chunking import Chunking, state_chunk_size
 from actors.steps.shared.arrays import digest
 from tests.actors.steps.support.parts import hash_of_average
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES, WINDOW, Download
+from actors.steps.recovery.chunk_fetch import WINDOW
+from actors.steps.recovery.download import FILE_CHUNK_BYTES, Download
 from actors.steps.recovery.transfer_messages import TransferKind
 
 CHUNKS = 64

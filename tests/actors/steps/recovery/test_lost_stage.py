@@ -10,9 +10,9 @@ from actors.run_events.planning import RollbackProposed
 from actors.steps.consensus.decision import Decision, MemberReport, UnusableCheckpoint
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.empty_stages import stand_in
 from actors.steps.recovery.lost_stage import LostStageWatch, StartFailure
 from actors.steps.recovery.rollback import NoRollback
-from actors.steps.recovery.view_change import stand_in
 from actors.steps.shared.effects import Failed, ListCheckpoints
 from actors.steps.shared.events import CheckpointsListed
 from actors.steps.shared.step_state import StepContext

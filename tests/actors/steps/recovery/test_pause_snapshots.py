@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.recovery.local_snapshots import PauseSnapshots
+from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.shared.effects import SaveSnapshot
 from tests.actors.steps.support import parts
 

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.allreduce import AllReduce
-from actors.steps.recovery.chunk_fetch import WINDOW, AverageFetch, Chunking, state_chunk_size
+from actors.steps.recovery.chunk_fetch import WINDOW, AverageFetch
+from actors.steps.recovery.chunking import Chunking, state_chunk_size
 from actors.steps.recovery.transfer_messages import StateChunk, StateOffer, StateRequest, TransferKind
 from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault

@@ -8,7 +8,7 @@ import pytest
 
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.pipeline.member_reports import MemberReports
-from actors.steps.rounds.averages import AveragingRounds
+from actors.steps.rounds.exact_averages import AveragingRounds
 from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, report_of, survey_of, voters
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.commit_record import StepProfile
-from actors.steps.rounds.commit_proposal import is_record
+from actors.steps.rounds.record_bounds import is_record
 from tests.actors.steps.support.builders import commit_of, context_of, decision_of, voters
 
 MEMBERS = voters(a=0, b=1)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from actors.steps.shared.faults import LONGEST_SUSPENSION, REMEMBERED_ROUNDS, Fault, FaultRecord
+from actors.steps.shared.fault_record import LONGEST_SUSPENSION, REMEMBERED_ROUNDS, FaultRecord
+from actors.steps.shared.faults import Fault
 
 
 def end_rounds(record, count=1):

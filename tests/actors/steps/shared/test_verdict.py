@@ -10,9 +10,9 @@ import pytest
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.digests import digest
 from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
 from actors.steps.consensus.proof import DecisionProofs
-from actors.steps.consensus.schema import digest
 from actors.steps.shared.arrays import PROJECTIONS
 from actors.steps.shared.verdict import convictions_error, distance, points_elsewhere, proves, signed
 from orchestrator.ledger.proofs.convictions import Convictions, unproven

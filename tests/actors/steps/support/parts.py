@@ -14,7 +14,7 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.extension import extensions_of
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.recovery.chunk_fetch import Chunking
+from actors.steps.recovery.chunking import Chunking
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.shared import effects
 from actors.steps.shared.arrays import Float32, average_digest, chunk_size

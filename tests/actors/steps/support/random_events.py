@@ -14,7 +14,7 @@ import numpy as np
 from actors.messaging.registry import message_classes
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.membership_messages import Abort
-from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.shared import events
 from actors.steps.shared.known_copies import KnownCopies
 from tests.actors.steps.support.builders import CONFIG, Desk, commit_of, decision_of, lead, report_of, voters

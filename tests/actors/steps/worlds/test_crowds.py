@@ -16,7 +16,7 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
 from actors.steps.shared import effects
 from actors.steps.shared.arrays import digest
-from actors.steps.shared.route_choice import disconnected
+from actors.steps.shared.reachability import disconnected
 from actors.steps.shared.setup import ConsensusConfig
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.testing.faults import WorldFault

@@ -13,9 +13,10 @@ from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToComm
 from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
 from actors.steps.shared import effects
-from actors.steps.shared.faults import Fault, suspensions_in
+from actors.steps.shared.faults import Fault
 from actors.steps.shared.setup import ConsensusConfig
 from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.suspensions import suspensions_in
 from sharding.config import AveragingConfig
 from tests.worlds.steps.open_world import OpenStepWorld
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.commit_record import Timing
+from actors.steps.consensus.round_trace import Timing
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
 from actors.steps.open_run.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived

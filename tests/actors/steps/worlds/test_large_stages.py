@@ -12,7 +12,7 @@ from actors.messaging.registry import build_registry
 from actors.messaging.send_queues import MAX_QUEUED_BYTES
 from actors.steps.averaging.allreduce import WINDOW
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.recovery.chunk_fetch import Chunking, state_chunk_size
+from actors.steps.recovery.chunking import Chunking, state_chunk_size
 from actors.steps.recovery.transfer_messages import StateOffer, TransferKind
 from actors.steps.shared import arrays, effects, events
 from orchestrator.testing.network import Quality

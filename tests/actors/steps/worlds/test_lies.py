@@ -13,7 +13,7 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided, Promise
-from actors.steps.member.decision_log import DecisionCheck
+from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.pipeline.messages import Forward
 from actors.steps.shared.effects import Send

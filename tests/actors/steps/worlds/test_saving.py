@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from actors.steps.recovery.checkpoint_parts import CheckpointProgress, PartWriting
+from actors.steps.recovery.checkpoint_progress import CheckpointProgress
+from actors.steps.recovery.part_writing import PartWriting
 from actors.steps.shared import effects
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy

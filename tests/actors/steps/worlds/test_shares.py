@@ -25,7 +25,7 @@ HOLES = {
     "states go to all": ([("actors.steps.recovery.provider.may_hold", lambda *given: True)], 0),
     "frozen weights go to all": ([("actors.steps.recovery.weight_transfer.may_receive", lambda *given: True)], 0),
     "voters do not look at certificates": (
-        [("actors.steps.member.acceptor.ProposalCheck.error", lambda *given: "")],
+        [("actors.steps.member.proposal_check.ProposalCheck.error", lambda *given: "")],
         12,
     ),
     "trustees do not count": ([("orchestrator.trustees.rules.refusal", lambda *given: "")], 1),

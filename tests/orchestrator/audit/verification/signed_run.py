@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.committed_view import Voter, founding_text
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committee import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner

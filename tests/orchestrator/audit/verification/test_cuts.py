@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 from rich.progress import Progress
 
-from actors.steps.consensus.committed_view import founding_text
+from actors.steps.consensus.committee import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner

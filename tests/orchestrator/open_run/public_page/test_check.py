@@ -12,8 +12,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from actors.participant.storage.state_dir import joined_folder
+from actors.steps.consensus.bitmaps import to_bitmap
 from actors.steps.consensus.commit_record import LocalSteps
-from actors.steps.consensus.packed_work import to_bitmap
 from actors.transport.security.identity import Owner
 from orchestrator.cli.main import main
 from orchestrator.open_run.admission.line import PublicLine

@@ -1,0 +1,47 @@
+"""The suspensions in a commit's record, as the admission server and people read them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.shared.faults import Fault
+
+
+@dataclass(frozen=True)
+class Suspension:
+    """A contributor's machine that gets no work."""
+
+    name: str
+    fault: Fault
+    rounds: int
+    """The length of the suspension."""
+    rounds_left: int
+    """The rounds that it still sits out; 0 if it only waits for its link to recover."""
+
+    @property
+    def length(self) -> str:
+        """How long it goes on, as words that follow "is suspended"."""
+        if not self.rounds_left:
+            return "until its link recovers"
+        return "for the next round" if self.rounds_left == 1 else f"for {self.rounds_left:,} more rounds"
+
+    @property
+    def reason(self) -> str:
+        """Why, and what its owner should check."""
+        return f"{self.fault.value}. {self.fault.rule.advice}"
+
+    @property
+    def text(self) -> str:
+        """All of it, as words that follow "this machine"."""
+        return f"is suspended {self.length}, because {self.reason}"
+
+
+def suspensions_in(record: CommitRecord | None) -> dict[str, Suspension]:
+    """Return name -> its suspension, for those that go on after a commit."""
+    found = {}
+    for entry in record.faults if record else ():
+        if entry.is_suspended and entry.returns_in != 1:
+            fault = Fault.__members__.get(entry.fault, Fault.WRONG)
+            found[entry.name] = Suspension(entry.name, fault, entry.rounds, max(0, entry.returns_in - 1))
+    return found
