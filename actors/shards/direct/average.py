@@ -1,7 +1,8 @@
 """The average of a stage's gradients over direct links: a reduce-scatter, and then an all-gather.
 
-Each replica owns a *segment* of every range that its ranks have in common with those of the others. It pulls that
-segment of all gradients, adds them, and the others pull the sum. So all get the same bits, whatever their splits are.
+The gradient is one flat vector, which replicas may split differently over their ranks. It is cut into ranges at every
+rank boundary of any replica, and each range into one *segment* per replica. A replica pulls its segments of all
+gradients and adds them, and the others pull the sums. So all get the same bits, whatever their splits are.
 
 The own gradient is only read. Besides the average, this takes no memory: the other replicas' values wait in the
 segments that are filled last.
@@ -66,7 +67,7 @@ def segments(own: range, parts: Sequence[Sequence[range]]) -> Iterator[list[rang
 
 
 class AllReduce:
-    """One rank's share of one attempt.
+    """One rank's share of one attempt to add up the replicas' gradients. `DirectRank.average` runs it.
 
     Args:
         links: of this rank.
@@ -99,13 +100,14 @@ class AllReduce:
             self._reduce_scatter((GRADIENT, *attempt), gradient, average, is_wanted)
             offers.put((SUMS, *attempt), average)
             self._all_gather((SUMS, *attempt), average, is_wanted)
-        finally:  # whoever has sent its sums has had this gradient
+        finally:  # a replica that has sent its sums has already pulled this gradient
             offers.withdraw((GRADIENT, *attempt))
 
     def _view(self, values: Tensor, segment: range) -> Tensor:
         return values[segment.start - self._own.start : segment.stop - self._own.start]
 
     def _reduce_scatter(self, key: Key, gradient: Tensor, average: Tensor, is_wanted: Callable[[], bool]) -> None:
+        """Pull the other replicas' values of the own segments, and leave their sums in `average`."""
         pulls: list[Future[None]] = []
         sums: list[tuple[range, list[Tensor]]] = []
         for of_replicas in self._ranges:
@@ -113,6 +115,8 @@ class AllReduce:
                 continue
             terms: list[Tensor] = []
             for place, other in self._others.items():
+                # The first term lands where the sum belongs. Each further one borrows its sender's segment, which the
+                # all-gather fills later. Only the leftover elements have no such segment, and need a new buffer.
                 waits_in = of_replicas[place] if terms else owned
                 if waits_in:
                     terms.append(self._view(average, waits_in))
@@ -128,6 +132,7 @@ class AllReduce:
         accelerator(average.device).wait_for_stream()  # the terms' places are overwritten next
 
     def _all_gather(self, key: Key, average: Tensor, is_wanted: Callable[[], bool]) -> None:
+        """Pull the sums of all other segments from their owners."""
         pulls: list[Future[None]] = []
         for of_replicas in self._ranges:
             for place, other in self._others.items():

@@ -1,4 +1,8 @@
-"""Activations and their gradients over direct links. Messages carry only handles; see `Handle`.
+"""Passes activations and their gradients between neighbouring stages over direct links.
+
+The sending rank leaves a job's result on its device and *offers* it. The message carries only a *handle*: a small table
+that says, for each row, which rank offers it (see `Handle`). Each receiving rank pulls its own rows and tokens with
+`fetch`, and keeps them until a job takes them. The two stages may be split differently over their ranks.
 
 Legend: B rows, T tokens, D channels at a boundary, H the columns of a handle.
 """
@@ -32,7 +36,7 @@ from sharding.plan.token_split import even_ranges
 
 RESULT = "result"
 MAX_UNREAD = 64
-"""Results that nobody has pulled, as after a change of their route. Older ones are dropped, and computed again."""
+"""The most results to keep that nobody has pulled, as after a change of route. Older ones are computed again."""
 
 
 @dataclass(frozen=True)
@@ -76,6 +80,7 @@ class Boundaries:
             readers = self._links.endpoint_of(job.reader).tensor_parallel
         except TransferError:  # the reader is lost, so nobody will ask
             readers = 1
+        # Tensor parallel ranks hold the same result. The first `copies` offer it, and reader r pulls copy r % copies.
         copies = min(self._spec.local.tensor_parallel, readers)
         if self._place.tensor < copies:
             key = (RESULT, job.number)
@@ -83,12 +88,14 @@ class Boundaries:
             self._results[key] = _Result(offer, len(range(self._place.tensor, readers, copies)))
             self._drop_old_results()
         rows, tokens, _ = result_BTD.shape
+        # The rank that has the same rows, and is first in both its tensor and its context parallel group.
         first_rank = self._rank - self._place.tensor - self._place.context * self._spec.local.tensor_parallel
         return np.array(
             [(self._endpoint, job.number, first_rank, copies, row, tokens) for row in range(rows)], np.int64
         )
 
     def _drop_old_results(self) -> None:
+        """Withdraw the oldest results, except those that a spot check may need and `MAX_UNREAD` unread ones."""
         read = [key for key, result in self._results.items() if result.is_read]
         unread = [key for key, result in self._results.items() if not result.is_read]
         for key in (*read[: max(0, len(read) - kept_for_checks(self._spec))], *unread[:-MAX_UNREAD]):
@@ -116,13 +123,13 @@ class Boundaries:
             return values_BTD, [failed]
         pulls = []
         filled = 0
-        for first_rank, of_rank in groupby(handle_BH, lambda row: row[Handle.RANK]):
-            first, *others = of_rank
+        for first_rank, rows_of_rank in groupby(handle_BH, lambda row: row[Handle.RANK]):
+            first, *others = rows_of_rank
             rows_BTD = values_BTD[filled : filled + 1 + len(others)]
             filled += len(rows_BTD)
-            for context, theirs in enumerate(even_ranges(all_tokens, sender.context_parallel)):
+            for context, sender_tokens in enumerate(even_ranges(all_tokens, sender.context_parallel)):
                 rank = first_rank + context * sender.tensor_parallel + self._place.tensor % first[Handle.COPIES]
-                for start, target in _pieces(rows_BTD, tokens, theirs, first[Handle.ROW]):
+                for start, target in _pieces(rows_BTD, tokens, sender_tokens, first[Handle.ROW]):
                     pulls.append(self._links.pull(request.peer, rank, (RESULT, first[Handle.JOB]), start, target))
         return values_BTD, pulls
 
@@ -137,7 +144,7 @@ class Boundaries:
             return self._fetched[_name(handle_BH)][-1][1]
 
     def take(self, handle_BH: Chunk) -> Tensor:
-        """Return the fetched rows of a handle."""
+        """Return the fetched rows of a handle, and stop keeping them."""
         values_BTD = self.peek(handle_BH)
         self.release(handle_BH)
         return values_BTD

@@ -1,6 +1,8 @@
 """What moves a tensor between two ranks: Gloo on CPUs, NCCL between GPUs, and a plain copy within one GPU.
 
-A carrier has no deadline. Its channel has one, and calls `abort` from another thread, which ends any other call.
+A *carrier* wraps one of these backends for one direction between two ranks. `RankLinks` chooses it when a channel
+(`channel.py`) forms. A carrier has no deadline. Its channel has one, and calls `abort` from another thread, which ends
+any other call.
 """
 
 from __future__ import annotations
@@ -33,9 +35,9 @@ PROCESS_SETTINGS = {
     # A call that connects cannot be aborted, and would wait for half an hour.
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": "60",
 }
-"""They have to be set before the process makes its first group."""
+"""Environment variables that have to be set before the process makes its first group."""
 LINK_SETTINGS = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
-"""Otherwise torch ends this process when a peer dies. The earlier groups, of its own ranks, keep their behaviour."""
+"""Keeps torch from ending this process when a peer dies. Earlier groups, of its own ranks, keep their behaviour."""
 
 
 class Carrier(Protocol):
@@ -48,7 +50,7 @@ class Carrier(Protocol):
         """Fill a contiguous tensor. After an abort at either end it has undefined values, even without an error."""
 
     def refuse_calls(self) -> None:
-        """Return when `abort` may be called, which may be only after a call's own timeout."""
+        """Block until `abort` is safe, and refuse later calls. That may take until a running call's own timeout."""
         return
 
     def abort(self) -> None:
@@ -56,7 +58,9 @@ class Carrier(Protocol):
 
 
 class GlooCarrier(Carrier):
-    """Making it blocks until the peer has made its own. `interface` is the result of `gloo_interface`.
+    """Carries tensors between CPUs. The constructor blocks until the peer has made its own carrier.
+
+    `interface` is the result of `gloo_interface`.
 
     Gloo does not wake a wait whose message has begun to arrive, even if the connection closes. So another thread waits,
     and is left behind by an abort.
@@ -98,7 +102,7 @@ class GlooCarrier(Carrier):
             del work  # it keeps the tensor alive
 
     def abort(self) -> None:
-        """Gloo's own `abort` does nothing. But a wait that times out closes the connection."""
+        """Close the connection by letting a receive time out, because Gloo's own `abort` does nothing."""
         with suppress(RuntimeError):
             self._group.recv([torch.empty(1, device="cpu")], self._peer, 1).wait(timedelta(milliseconds=1))
         self._ended.put(ConnectionAbortedError("the transfer was aborted"))
@@ -112,7 +116,10 @@ def gloo_interface(host: str, names: str) -> Any:
 
 
 class NcclCarrier(Carrier):
-    """Torch 2.16 connects when it is made, within the store's timeout. Torch 2.11 does so in the first transfer."""
+    """Carries tensors between two GPUs.
+
+    Torch 2.16 connects in the constructor, within the store's timeout. Torch 2.11 does so in the first transfer.
+    """
 
     def __init__(self, store: Any, rank: int) -> None:
         os.environ.update(PROCESS_SETTINGS | LINK_SETTINGS)
@@ -147,7 +154,10 @@ class NcclCarrier(Carrier):
         accelerator(values.device).wait_for_stream()
 
     def refuse_calls(self) -> None:
-        """NCCL connects while its first call begins. An abort meanwhile would hang, or free what that call uses."""
+        """Wait until no call is just beginning, and refuse later ones.
+
+        NCCL connects while its first call begins. An abort meanwhile would hang, or free what that call uses.
+        """
         with self._beginning:
             self._is_refusing = True
 
@@ -157,7 +167,7 @@ class NcclCarrier(Carrier):
 
 
 class SharedGpuCarrier(Carrier):
-    """For two ranks on one GPU, which NCCL refuses. The receiver maps the sender's memory, and copies from it.
+    """Carries tensors between two ranks on one GPU, which NCCL refuses. The receiver maps and copies their memory.
 
     Args:
         write: sends plain values to the peer.
@@ -169,7 +179,7 @@ class SharedGpuCarrier(Carrier):
         self._read = read
 
     def send(self, values: Tensor) -> None:
-        """Name the memory, and keep it until the peer has copied it."""
+        """Send the peer a reference to the tensor's memory, and wait until the peer has copied it."""
         self._write(*accelerator(values.device).share(values))
         self._read()
 
@@ -182,4 +192,4 @@ class SharedGpuCarrier(Carrier):
         self._write()
 
     def abort(self) -> None:
-        """A copy ends by itself."""
+        """Do nothing, since a copy ends by itself."""

@@ -1,6 +1,8 @@
-"""One direction between two ranks: a socket for short words, and a carrier for tensors.
+"""One direction between two ranks: a socket for control messages, and a carrier (NCCL, Gloo or a copy) for tensors.
 
-The socket carries lists of plain values. It also shows at once that the peer has died, which NCCL does not.
+A control message, called a *word* here, is a list of plain values. The socket also shows at once that the peer has
+died, which NCCL does not. Carriers have no deadlines, so the channel adds them: `RankLinks` makes its calls inside
+`within`, and its watchdog thread calls `check`, which closes an overdue channel and so aborts the carrier.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ def end_process() -> None:
 
 
 class Channel:
-    """One thread uses it. Any thread may call `check` and `close`.
+    """A connection to one rank, with deadlines. One thread uses it, but any thread may call `check` and `close`.
 
     Args:
         connection: to the other rank.
@@ -94,8 +96,9 @@ class Channel:
     def form(self, make: Callable[[Any], Carrier], test: Callable[[Carrier], None], seconds: float) -> None:
         """Make the carrier together with the peer, and test it. Call it `within` a deadline of `seconds`.
 
-        `make` gets torch's store. Each rank has its own, and this copies the keys between them. A common one would be
-        a further open port, and its clients would hang when its process freezes.
+        `make` gets a key-value store for torch's rendezvous. Each rank has its own store, and this loop copies new keys
+        over the socket until both sides have sent an empty word, which means "done". A common store would be a further
+        open port, and its clients would hang when its process freezes.
         """
         stores: Any = dist
         store = stores.HashStore()
@@ -103,18 +106,18 @@ class Channel:
         formed: Future[None] = Future()
         threading.Thread(target=self._make, args=(make, store, test, formed), name="link-form", daemon=True).start()
         copied: set[str] = set()
-        is_told = False
+        has_sent_done = False
         is_peer_done = False
-        while not (is_told and is_peer_done):
+        while not (has_sent_done and is_peer_done):
             is_done = formed.done()
             for key in set(store.list_keys()) - copied:
                 copied.add(key)
                 self.write(key, store.get(key))
-            if is_done and not is_told:
+            if is_done and not has_sent_done:
                 formed.result()
                 self.write()
-                is_told = True
-            if is_peer_done:  # what it sends next is no longer about the store
+                has_sent_done = True
+            if is_peer_done:  # stop reading: the peer's next word is no longer about the store
                 with suppress(TimeoutError):
                     formed.exception(RENDEZVOUS_POLL_S)
                 self._raise_if_closed()
@@ -161,8 +164,10 @@ class Channel:
 
     @contextmanager
     def within(self, seconds: float, awaited: str) -> Iterator[None]:
-        """Give the calls inside a deadline. Any error closes the channel, and becomes a ChannelError once nothing is
-        written any more. `awaited` is a phrase such as "a transfer"."""
+        """Give the calls inside a deadline. `awaited` names them in the error, with a phrase such as "a transfer".
+
+        Any error closes the channel, and is raised as a ChannelError once the carrier no longer writes to any tensor.
+        """
         self._awaited = f"{awaited} has not ended within {seconds:.0f} s"
         self._due = time.monotonic() + seconds
         try:
@@ -177,7 +182,7 @@ class Channel:
     def check(self, stalled_s: float = 0.0) -> None:
         """Close the channel if it is overdue, or if its peer has gone during a transfer.
 
-        stalled_s: this process has not run for so long, which is not the peer's fault.
+        stalled_s: how long this process itself was stalled. The deadline moves by as much, as the peer is not to blame.
         """
         self._due += stalled_s
         if time.monotonic() > self._due:

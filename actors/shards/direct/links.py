@@ -1,6 +1,9 @@
 """One rank's direct links: it serves its offers to other ranks, and pulls theirs.
 
-A channel has a *reader*, who connects and asks, and a *server*, who answers one request after the other:
+An *offer* is a tensor that a rank has published under a key (`offers.py`). A *channel* is a connection for one
+direction between two ranks (`channel.py`). Each channel has its own thread at both ends, and a watchdog thread
+enforces the deadlines. A channel has a *reader*, who connects and asks, and a *server*, who answers one request
+after the other:
 
     reader                                   server
     pull, key, start, stop, patience   ->
@@ -39,10 +42,11 @@ from sharding.parallel.local_ranks import calm_gloo_threads
 FORM_TIMEOUTS = 6.0
 """A channel has this many times a transfer's deadline to form. NCCL's first start in a process takes seconds."""
 WATCH_S = 0.1
+"""How often the watchdog checks the channels."""
 PATIENCE_S = 0.05
 """A server waits this long for an offer that is about to come. The reader then asks again, unless it is aborted."""
 MAX_UNKNOWN = 256
-"""Connections that have not shown the secret yet. Further ones are closed."""
+"""The most connections that have not shown the secret yet. Further ones are closed."""
 TEST_VALUES = 1 << 16
 
 # A pull has pieces, each with its own deadline. They grow while they are fast, since each costs a round trip.
@@ -98,7 +102,9 @@ class _Peer:
 
 
 class RankLinks:
-    """Any thread may call the methods. Make it in the thread that has selected the device. Raises OSError.
+    """Listens for readers of this rank's offers, and pulls from the ranks of peers.
+
+    Any thread may call the methods. Make it in the thread that has selected the device. That raises OSError on failure.
 
     Args:
         settings: of this rank.
@@ -187,10 +193,10 @@ class RankLinks:
         def ask(reader: _Reader, channel: Channel) -> Any:
             with channel.within(self._settings.timeout_s, "a request"):
                 channel.write("about", key)
-                (found,) = channel.read()
-            if found is None:
+                (description,) = channel.read()
+            if description is None:
                 raise TransferError("it is not offered any more")
-            return found
+            return description
 
         return self._submit(peer, rank, ask).result()
 
@@ -204,6 +210,7 @@ class RankLinks:
         return self._submit(peer, rank, tell)
 
     def _submit[T](self, peer: str, rank: int, work: Callable[[_Reader, Channel], T]) -> Future[T]:
+        """Run `work` in the thread that reads from one rank of a peer, and return its future."""
         with self._lock:
             if (known := self._peers.get(peer)) is not None:
                 if rank not in known.readers:
@@ -218,8 +225,9 @@ class RankLinks:
         self._accelerator.use_own_stream(self._index)
 
     def _read[T](self, peer: str, known: _Peer, rank: int, failures: int, work: Callable[[_Reader, Channel], T]) -> T:
+        """Run `work` on the channel, connecting first if needed. `failures` is the reader's count at submission."""
         reader = known.readers[rank]
-        if reader.failures > failures:  # or each request that has waited behind a failure would wait for a deadline
+        if reader.failures > failures:  # fail at once, or each request queued behind a failure would time out in turn
             raise TransferError(reader.last_failure, peer)
         try:
             channel = reader.channel
@@ -248,7 +256,7 @@ class RankLinks:
         connection = socket.create_connection(split_address(known.endpoint.addresses[rank]), settings.timeout_s)
         channel = known.readers[rank].channel = Channel(connection, self._on_stuck)
         self._channels[channel] = peer
-        if self._peers.get(peer) is not known:  # meanwhile, so nobody else has seen this channel
+        if self._peers.get(peer) is not known:  # the link was closed meanwhile, by a thread that missed this channel
             channel.close("the link is closed")
         with channel.within(settings.timeout_s, "the greeting"):
             channel.write(known.endpoint.secret, settings.peer_id, self._gpu)
@@ -265,6 +273,7 @@ class RankLinks:
         reader: _Reader,
         channel: Channel,
     ) -> None:
+        """Fill `target` piece by piece. Ask for a piece again if its offer has changed, or is still awaited."""
         done = 0
         while done < len(target):
             if is_wanted is not None and not is_wanted():
@@ -283,6 +292,7 @@ class RankLinks:
                 raise TransferError("it is not offered any more")
             if is_intact:
                 done += len(piece)
+                # Size the next piece to take `PIECE_S` at the measured bandwidth, but grow at most fourfold.
                 fitting = min(4 * reader.piece_bytes, piece.nbytes * PIECE_S / (time.monotonic() - began))
                 if piece.nbytes >= SMALLEST_PIECE:
                     reader.piece_bytes = min(max(int(fitting), SMALLEST_PIECE), LARGEST_PIECE)
@@ -290,6 +300,7 @@ class RankLinks:
     # Forming
 
     def _form(self, channel: Channel, rank: int, peers_gpu: str) -> None:
+        """Give a channel its carrier, and test it. `rank` is SENDER or RECEIVER."""
         seconds = FORM_TIMEOUTS * self._settings.timeout_s
         with channel.within(seconds, "forming the link"):
             if self._gpu and self._gpu == peers_gpu:
@@ -309,13 +320,13 @@ class RankLinks:
 
     @cached_property
     def _gloo_interface(self) -> Any:
-        """All channels share it, because each one has a thread that wakes a hundred times a second."""
+        """The Gloo device that all channels share, since each device has a thread that wakes 100 times a second."""
         interface = carriers.gloo_interface(self._settings.host, self._settings.gloo_interfaces)
         calm_gloo_threads()
         return interface
 
     def _test(self, rank: int, carrier: Carrier) -> None:
-        """Some networks connect, and then deliver nothing or other values."""
+        """Transfer known values and compare them, since some networks connect and then deliver nothing or garbage."""
         expected = torch.arange(TEST_VALUES, dtype=torch.int32, device=self.device)
         if rank == SENDER:
             self._accelerator.wait_for_stream()
@@ -343,7 +354,7 @@ class RankLinks:
             threading.Thread(target=self._serve, args=(channel,), name="link-serve", daemon=True).start()
 
     def _serve(self, channel: Channel) -> None:
-        """Answer one reader. It reports any failure, so nothing is reported here."""
+        """Answer one reader until its channel closes. The reader reports any failure, so nothing is reported here."""
         settings = self._settings
         with suppress(ChannelError):
             with channel.within(settings.timeout_s, "the greeting"):
@@ -373,6 +384,7 @@ class RankLinks:
                 offer.sent += count
 
     def _send(self, channel: Channel, key: Key, start: int, stop: int, patience_s: float) -> None:
+        """Send a range of an offer, and then whether the offer has stayed the same during the transfer."""
         offer = self.offers.get(key, patience_s)
         if offer is None or not 0 <= start < stop <= len(offer.values):
             channel.write(False)
@@ -388,6 +400,7 @@ class RankLinks:
         channel.write(is_intact)
 
     def _watch(self) -> None:
+        """Check all channels' deadlines regularly, and extend them if this process itself has been stalled."""
         checked_at = time.monotonic()
         while not self._ended.wait(WATCH_S):
             now = time.monotonic()
@@ -398,7 +411,10 @@ class RankLinks:
 
 
 def wait_for_all(pulls: list[Future[None]]) -> None:
-    """Return when none of these pulls writes any more. Raises the TransferError of a broken link, or else the first."""
+    """Return when none of these pulls writes any more, and raise the first error, if any.
+
+    An unexpected error or the TransferError of a broken link goes before one that names no peer.
+    """
     wait(pulls)
     errors = [error for pull in pulls if (error := pull.exception()) is not None]
     if errors:

@@ -1,10 +1,11 @@
 """A stage's state for a newcomer over direct links, from the memory of its replicas into its own.
 
+The *lender* is the replica that the newcomer, the *borrower*, has asked (see `actors/steps/direct/lender.py`).
 Each rank of the lender offers the pieces that it holds. Each rank of the borrower pulls the slices that it would read
 of a saved state, so the two may split their stage differently.
 
-The other replicas *share* the same state until their next update, and deliver a part of each large slice. Whatever such
-a helper fails to deliver comes from the lender.
+Other replicas, the *helpers*, *share* the same state until their next update, and deliver a part of each large slice.
+Whatever a helper fails to deliver comes from the lender.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from sharding.parallel.pieces import Piece, distinct
 
 STATE = "state"
 SHARE = "share"
-"""A helper's offers have other keys, so that they do not count as pulled by a borrower of its own."""
+"""The kind of a helper's offers. It differs from `STATE`, so that these pulls do not count for its own borrowers."""
 SMALLEST_PART = 1 << 16
-"""The elements that are worth a round trip to another replica."""
+"""The fewest elements that are worth a round trip to another replica."""
 ASK_AGAIN_S = 0.02
 """A helper begins to share between two of its passes. Until then, it is asked this often."""
 
@@ -53,7 +54,7 @@ class LentTensors:
             self._live[key] = values
 
     def detach(self, readers: int = 0) -> None:
-        """Copy the tensors that are still offered where they are.
+        """Replace the offers of live tensors by copies in host memory, so that the engine may change the originals.
 
         readers: if it is given, a tensor that has been pulled so often is withdrawn instead.
         """
@@ -114,7 +115,7 @@ class _Source:
                 yield rank, common.start - held[rank].start, common
 
     def note_pull(self, began: float, count: int, pull: Future[None]) -> None:
-        """Measure its speed. The time for which a pull has waited behind another one does not count."""
+        """Add a finished pull to this source's measured speed. Time spent queued behind another pull does not count."""
         now = time.monotonic()
         self.busy_s += now - max(began, self.delivered_at)
         self.delivered_at = now
@@ -150,6 +151,7 @@ class BorrowedState:
         return _Source(peer, key, self._links.about(peer, counterpart, key))
 
     def _add_helpers(self) -> None:
+        """Add the helpers that have begun to share the state as sources, and give up on those with a broken link."""
         if time.monotonic() - self._asked_at < ASK_AGAIN_S:
             return
         for peer in list(self._awaited):
@@ -168,16 +170,16 @@ class BorrowedState:
     def read(self, wanted: Sequence[StateSlice]) -> Generator[tuple[StateSlice, Tensor]]:
         """Yield these slices with their values. Weights and moments are on the device, and the rest on the CPU."""
         begun = map(self._begin, wanted)
-        coming = next(begun, None)
+        wait_for_next = next(begun, None)
         for state_slice in wanted:
-            assert coming is not None
-            values = coming().view(state_slice.sizes)
-            coming = next(begun, None)  # it arrives while the engine takes this one
+            assert wait_for_next is not None
+            values = wait_for_next().view(state_slice.sizes)
+            wait_for_next = next(begun, None)  # it arrives while the engine takes this one
             is_divided, _ = self._lender.table[state_slice.name]
             yield state_slice, values if is_divided else moved(values, "cpu")
 
     def _begin(self, wanted: StateSlice) -> Callable[[], Tensor]:
-        """Begin to pull a slice, and return what waits for it. Each slice is a range of its flattened tensor."""
+        """Begin to pull a slice, which is a range of its flattened tensor. Return a function that waits for it."""
         count = math.prod(wanted.sizes)
         start = int(np.ravel_multi_index(wanted.offsets, wanted.shape)) if count and wanted.shape else 0
         values = self._room(count, wanted.dtype)
@@ -205,7 +207,7 @@ class BorrowedState:
         self._add_helpers()
         able = [source for source in reversed(self._sources) if name in source.table]
         speeds = {source.peer: source.elements / source.busy_s for source in able if source.busy_s}
-        unmeasured = max(speeds.values(), default=1.0)
+        unmeasured = max(speeds.values(), default=1.0)  # a new source counts as fast as the fastest
         weights = [speeds.get(source.peer, unmeasured) for source in able]
         ends = [round(count * total / sum(weights)) for total in accumulate(weights[:-1])]
         return [
@@ -215,24 +217,27 @@ class BorrowedState:
         ]
 
     def _has_helped(self, helper: _Source, name: str, part: Piece, wait: Callable[[], None]) -> bool:
-        """Wait for a helper's part. One that fails is not asked again: mostly, it has applied the next update."""
+        """Wait for a helper's part, and return whether it has come.
+
+        A helper that fails is not asked again: mostly, it has applied the next update.
+        """
         try:
             wait()
         except TransferError:
             self._sources = [source for source in self._sources if source is not helper]
             return False
         self.helped.add(helper.peer)
-        # Or the lender would copy the whole tensor before its next update.
+        # Let the lender count this part as sent, or it would copy the whole tensor before its next update.
         for rank, _, common in self._lender.pieces(name, part):
             self._links.waive(self._lender.peer, rank, (*self._lender.key, name), len(common))
         return True
 
     def _pull(self, source: _Source, wanted: StateSlice, part: Piece, values: Tensor) -> Callable[[], None]:
-        """Begin to fill `values` with a range of a tensor, and return what waits for that."""
+        """Begin to fill `values` with a range of a tensor, and return a function that waits for that."""
         pulls: list[Future[None]] = []
         columns: list[tuple[Piece, Tensor]] = []
         for rank, start, common in source.pieces(wanted.name, part):
-            if common.columns:
+            if common.columns:  # not contiguous in `values`, so it arrives in a buffer and is copied from there
                 target = self._room(len(common), wanted.dtype)
                 columns.append((common, target))
             else:

@@ -1,4 +1,8 @@
-"""The tensors that other ranks may pull from this one."""
+"""The tensors that other ranks may pull from this one.
+
+A rank *offers* a tensor by putting it here under a key. The server threads of `RankLinks` look the key up when a peer
+asks for it, and send straight from the tensor's memory.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +27,11 @@ class Offer:
     about: object = None
     """Plain values that a peer can ask for."""
     sent: int = 0
-    """The elements that peers have got."""
+    """How many elements peers have got, summed over all of them."""
 
 
 class Offers:
-    """Any thread may call the methods.
+    """This rank's offers by key. Any thread may call the methods.
 
     Nothing waits for a transfer, so a frozen peer delays nobody here. Instead, a transfer counts only if its offer is
     still the same at its end.

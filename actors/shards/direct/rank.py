@@ -1,4 +1,10 @@
-"""Carries out the step protocol's effects about direct links on one rank."""
+"""Carries out the step protocol's effects about direct links on one rank.
+
+A shard's process has one `DirectRank`, which connects its engine to its links. It passes activations to and from
+neighbouring stages (`boundary.py`), adds up gradients with the other replicas (`average.py`), and lends or borrows the
+state and averages with which a replica catches up (`loans.py`). The *room* is the one buffer on the device that
+receives averages. It is reused, so values that are still needed are first copied to host memory.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +52,9 @@ def failure_of(error: TransferError) -> events.TransferFailure:
 
 
 class DirectRank:
-    """`handle` is called in a thread of its own, and all other methods in the engine's, in the order of the effects.
+    """One rank's operations on direct links.
+
+    `handle` is called in a thread of its own, and all other methods in the engine's, in the order of the effects.
 
     Args:
         spec: the participant.
@@ -66,7 +74,7 @@ class DirectRank:
         weights = engine.ranks.tensor.weights
         degrees = f"{local.data_parallel} {local.expert_parallel} {local.context_parallel}"
         self.split = f"{degrees} {weights} {local.zero_stage} {engine.computes_on.compute_type}"
-        """See `Endpoint`."""
+        """Describes how the stage is divided over its ranks; see `Endpoint`."""
         self.boundaries = Boundaries(spec, rank, links, endpoint)
         self._length = trained_parameters(spec.model, spec.stage)
         self._own = rank_ranges(self._length, spec.local.world_size)[rank]
@@ -95,6 +103,7 @@ class DirectRank:
         """Begin an operation, and return its future answer if it has one."""
         match operation:
             case effects.OpenLink(peer, endpoint):
+                # With the same split, a rank needs only its counterpart at first. Other channels form on demand.
                 ranks = [self._rank] if endpoint.split == self.split else range(len(endpoint.addresses))
                 pulls = self._links.open(peer, endpoint, ranks)
                 return _after(pulls, lambda failure: events.LinkOpened(peer, endpoint.id, failure))
@@ -117,6 +126,7 @@ class DirectRank:
         def fetched(failure: events.TransferFailure | None) -> events.TensorFetched:
             if failure is None:
                 self.boundaries.keep(request, values)
+            # Tensor parallel ranks fetch the same values, so only the first one counts the bytes.
             is_copy = self._spec.local.place_of(self._rank).tensor > 0
             return events.TensorFetched(request.number, 0 if is_copy else values.nbytes, failure)
 
@@ -164,7 +174,7 @@ class DirectRank:
     # Averages
 
     def export(self, request: effects.ExportGradient) -> tuple[KeptGradient, bool]:
-        """Return the size of the gradient, which stays where it is, and whether there is room for its average."""
+        """Keep the gradient on the device. Return its sum of squares, and whether there is room for its average."""
         squares = self._engine.keep_gradient() * self.gradient_factor**2
         return KeptGradient(request.number, squares), self._allocate() is not None
 
@@ -218,16 +228,19 @@ class DirectRank:
         return RemoteVector.of(self._links, peer, self._length)
 
     def values_of(self, average: Float32 | KeptGradient) -> Tensor | None:
-        """Return a decided average if it has come over direct links, and forget all of the step."""
-        found = None
+        """Return the decided average if it has come over direct links, and forget all averages of the step."""
+        values = None
         if isinstance(average, KeptGradient):
-            found = self._room if average.number == self._in_room else self._earlier.get(average.number)
+            values = self._room if average.number == self._in_room else self._earlier.get(average.number)
         self._in_room = None
         self._earlier = {}
-        return found
+        return values
 
     def before_update(self, step: int, average: Float32 | Tensor | None) -> None:
-        """End a step. `average` is what the engine is about to apply, and None stands for its own gradient."""
+        """Free the step's activations, and lend its average if replicas are catching up.
+
+        `average` is what the engine is about to apply, and None stands for its own gradient.
+        """
         self.boundaries.end_step(step)
         if not self._lends_averages or self._spec.codec_steps.prepares(step):
             return
@@ -259,7 +272,7 @@ class DirectRank:
             lend_state(lent, (kind, commit), self._engine.state_holdings(), self._rank, self._spec.local.world_size)
 
     def detach(self) -> None:
-        """Copy a state that is still lent, because the engine is about to change it. So a newcomer stops nobody."""
+        """Stop sharing, and copy a state that is still lent, so that the engine need not wait for a newcomer."""
         self._shared_state.withdraw(self._shared_state.keys)
         self._lent_state.detach(self._state_readers)
 
@@ -302,7 +315,7 @@ def _after(
 ) -> Future[events.ShardAnswer]:
     """Return the future result of `answer`, which is called when all of these pulls have ended."""
     answered: Future[events.ShardAnswer] = Future()
-    first = threading.Lock()
+    first = threading.Lock()  # never released: several callbacks may see all pulls done, and only one may answer
 
     def finish(_: Future[None]) -> None:
         if not all(pull.done() for pull in pulls) or not first.acquire(blocking=False):

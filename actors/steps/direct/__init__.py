@@ -1,10 +1,11 @@
 """The step protocol's side of direct links, on which the ranks of one cluster exchange tensors themselves.
 
-Steps are planned and decided as without them. Only the way of a tensor differs, and the transport can always take it:
+Steps are planned and decided as without them. Only a tensor's path differs, and the *transport*, that is the encrypted
+links, is always there as a fallback:
 
 - `link_keeper.py` forms the links beside the training, and knows which of them work.
 - `handles.py` lets the shards fetch a tensor before the protocol sees the message that has its handle.
-- `direct_round.py` lets a stage's replicas agree on the way of each average.
+- `direct_round.py` lets a stage's replicas agree whether an average takes direct links or the transport.
 - `lender.py` and `borrower.py` bring a newcomer's shards to the present commit.
 
 `actors/shards/direct/` moves the bytes.

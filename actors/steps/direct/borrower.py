@@ -1,4 +1,9 @@
-"""Brings a newcomer's shards to the present commit over a direct link: the state, and then each later average."""
+"""Brings a newcomer's shards to the present commit over a direct link: the state, and then each later average.
+
+A replica that is behind asks another one, its *lender*, for whatever follows the commit that it holds. The answer is a
+*loan*: the whole state or one averaged gradient, which the shards pull from the lender's memory. It asks again after
+each loan, until it has caught up. `lender.py` is the other side.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +29,10 @@ from actors.steps.shared.step_state import StepContext
 MAX_FAILURES = 3
 """After this many loans in a row have failed, the transport brings the state."""
 MAX_HELPERS = 7
-"""More would not be faster, since all share the borrower's link. Each costs it buffers, and slows one more replica."""
+"""The most replicas to pull from besides the lender. More would not be faster, since all share the borrower's
+bandwidth. Each costs it buffers, and slows one more replica."""
 WAIT_SHARE = 0.1
-"""The share of a transfer's time for which it waits for links to more replicas. It is at least a heartbeat."""
+"""The share of a transfer's time to wait for links to more helpers. The wait is at least a heartbeat."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +68,7 @@ class StateBorrower(StateFetcher):
     # Asking
 
     def links_changed(self) -> None:
-        """A replica may have become a lender, or stopped being one."""
+        """Drop an idle lender whose link no longer works, and ask again if there is no lender or a link was awaited."""
         if self._lender and self._pull is None and self._links.state(self._lender) is not LinkState.READY:
             self._lender = ""
             self._asking = False
@@ -70,6 +76,7 @@ class StateBorrower(StateFetcher):
             self.seek()
 
     def _ask(self) -> None:
+        """Ask a linked replica for a loan, wait for links that are forming, or else fetch over the transport."""
         context = self._context
         states = {peer: self._links.state(peer) for peer in self._able()}
         linked = [peer for peer, state in states.items() if state is LinkState.READY]
@@ -92,6 +99,7 @@ class StateBorrower(StateFetcher):
             super()._ask()
 
     def _may_wait(self) -> bool:
+        """Whether to keep waiting for a first link. The first call starts the wait."""
         context = self._context
         if self._waits_until is None:
             self._waits_until = context.now + context.setup.min_timeout_s
@@ -103,11 +111,12 @@ class StateBorrower(StateFetcher):
         if self._lender or self._failures:
             return 0.0
         if self._helpers_due is None:
-            worth_s = WAIT_SHARE * 4 * self.state_length / STATE_BYTES_PER_S
+            worth_s = WAIT_SHARE * 4 * self.state_length / STATE_BYTES_PER_S  # 4 bytes per fp32 value
             self._helpers_due = context.now + min(max(worth_s, context.setup.heartbeat_s), context.setup.min_timeout_s)
         return self._helpers_due - context.now
 
     def _request(self) -> None:
+        """Ask the lender for the next loan. While the parameters are missing, retry with exponential backoff."""
         context = self._context
         context.send(self._lender, LoanRequest(context.held.commit))
         if not self._here():
@@ -116,7 +125,7 @@ class StateBorrower(StateFetcher):
             context.timeouts.after(context.now, ("catchup",), seconds, "")
 
     def peer_lost(self, peer: str) -> None:
-        """Only the lender's loss matters while there is one."""
+        """Ignore the loss while there is a lender. `links_changed` notices if the lender itself is lost."""
         if not self._lender:
             super().peer_lost(peer)
 
@@ -129,6 +138,7 @@ class StateBorrower(StateFetcher):
         offer = message.offer
         held = context.held
         is_state = offer.part is TransferKind.STATE
+        # Any newer state helps, but an average applies only to the commit right before it.
         leads_on = offer.commit > held.commit if is_state else 0 <= held.commit == offer.commit - 1
         is_needed = held.built and not self._here() and self._busy is None and leads_on
         if peer != self._lender or not is_needed or offer.timeline != context.timeline_of(offer.commit):
@@ -144,6 +154,7 @@ class StateBorrower(StateFetcher):
         if not is_state:
             context.out.append(BorrowAverage(offer.commit, peer))
             return
+        # A second whole state means that the run advances faster than this replica catches up. Warn once.
         if held.commit >= 0 and self._took_state and not self._outrun:
             self._outrun = True
             context.notify(FetchOutrun(context.me.name, offer.commit - held.commit, 4 * self.gradient_length))
@@ -163,7 +174,7 @@ class StateBorrower(StateFetcher):
 
     @on_event(StateLoaded)
     def loaded(self, event: StateLoaded) -> None:
-        """The state is in the shards."""
+        """Report a borrowed state that the shards have loaded. A wrong checksum counts as a failed loan."""
         context = self._context
         if (pull := self._pull) is not None:
             lenders = tuple(sorted(map(context.name, (pull.lender, *event.helpers))))
@@ -176,7 +187,7 @@ class StateBorrower(StateFetcher):
 
     @on_event(StateNotLoaded)
     def not_loaded(self, event: StateNotLoaded) -> None:
-        """A transfer has failed, or the disk."""
+        """Give up the loan if its transfer has failed. Leave failures of the disk to `StateFetcher`."""
         if event.failure is None:
             super().not_loaded(event)
         else:
@@ -218,14 +229,14 @@ class StateBorrower(StateFetcher):
         self._request()
 
     def parameters_ready(self) -> None:
-        """The lender stays, since the step may be committed before this replica takes part."""
+        """Reset the failures and waits. Keep the lender: the step may be committed before this replica takes part."""
         super().parameters_ready()
         self._failures = 0
         self._waits_until = None
         self._helpers_due = None
 
     def decided(self, change: DecisionChange) -> None:
-        """Its lender drops a replica that has taken part in a commit."""
+        """Note that catching up is over once this replica has taken part in a commit. Its lender then drops it."""
         super().decided(change)
         if change.decision.record is not None and self._context.me.peer_id in change.decision.holders:
             self._took_state = False

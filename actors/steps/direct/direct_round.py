@@ -1,8 +1,12 @@
-"""An average over direct links. The replicas agree on its way for each order of the leader, who need not know it.
+"""Averages a stage's gradients over direct links if all its replicas can, and otherwise over the transport.
+
+The leader's *order* (`StartAveraging`) names the replicas. They choose the path among themselves for each order, and
+the leader need not know it:
 
 1. Each replica lets its shards measure the gradient, which stays on the devices.
-2. It tells the others with `PartReady` whether it can pull from all of them.
-3. If all can, the shards add up the gradients. If one cannot, all export theirs, and `ReplicaRound` goes on as usual.
+2. It *votes*: it tells the others with `PartReady` whether it can pull from all of them.
+3. If all can, the shards add up the gradients. If one cannot, all *export* theirs to host memory, and
+   `ReplicaRound` goes on as usual.
 
 A replica reports its average only when it has pulled all sums, and the leader needs that report of each replica. So an
 aborted transfer commits nothing. The own gradient is only read, and serves the next attempt.
@@ -28,9 +32,9 @@ from actors.steps.shared.part import on_event, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
 
 SLOWEST_BYTES_PER_S = 25e6
-"""An average gets a second for this many bytes of its stage's memory. The shards notice a silent peer much earlier."""
+"""Sets an average's deadline from the memory that its stage needs. The shards notice a silent peer much earlier."""
 TICK_TIMEOUTS = 0.5
-"""How long a replica waits for a link that is forming, and how often it says that a long average goes on."""
+"""In minimum timeouts: how long to wait for a link that is forming, and how often a long average reports progress."""
 
 
 @dataclass
@@ -40,7 +44,7 @@ class _Attempt:
     order: StartAveraging
     others: tuple[str, ...]
     squares: float | None = None
-    """The size of the own gradient, once the shards have measured it."""
+    """The sum of squares of the own gradient, once the shards have measured it."""
     has_voted: bool = False
     is_running: bool = False
     """Whether the shards are adding up."""
@@ -72,7 +76,7 @@ class DirectRound(ReplicaRound):
         self._paths = paths
         self._direct: _Attempt | None = None
         self._votes: dict[str, PartReady] = {}
-        """The newest one of each replica. It may come before the leader's order."""
+        """The newest vote of each replica. It may come before the leader's order."""
         self.on_complete: Callable[[], None] = lambda: None
         self.on_progress: Callable[[], None] = lambda: None
 
@@ -92,10 +96,14 @@ class DirectRound(ReplicaRound):
         self._direct = None
         self._context.timeouts.cancel(("direct",))
 
-    # Choosing the way
+    # Choosing between direct links and the transport
 
     def _export(self, order: StartAveraging) -> None:
-        """A signed round needs a hash of each chunk. And a replica without a link fetches averages from the host."""
+        """Let the shards measure the gradient for a direct average, or fall back on the transport at once.
+
+        The transport is needed if the round is signed, which takes a hash of each chunk, or if the step calibrates or
+        scores. It is also needed if another replica may fetch the average without a link, and so from host memory.
+        """
         context = self._context
         group = order.groups[context.me.stage]
         others = tuple(peer for peer in group if peer != context.me.peer_id)
@@ -111,6 +119,7 @@ class DirectRound(ReplicaRound):
         return any(self._links.state(peer) is LinkState.UNUSABLE for peer in peers)
 
     def _use_transport(self, order: StartAveraging, others: tuple[str, ...]) -> None:
+        """Give up the direct attempt, vote against it unless the vote is already cast, and export the gradient."""
         has_voted = self._direct is not None and self._direct.has_voted
         self._end_direct()
         if not has_voted:
@@ -126,7 +135,7 @@ class DirectRound(ReplicaRound):
             context.send(peer, vote)
 
     def take_export(self, event: GradientExported) -> None:
-        """The shards have measured the gradient, or exported it."""
+        """Go on with the gradient that the shards have measured or exported. Without room, use the transport."""
         context = self._context
         if (attempt := self._direct) is None:
             super().take_export(event)
@@ -144,7 +153,7 @@ class DirectRound(ReplicaRound):
 
     @on_message(PartReady)
     def voted(self, peer: str, message: PartReady) -> None:
-        """Another replica says which way it can take."""
+        """Record whether another replica can use direct links, unless a newer vote of it is known."""
         known = self._votes.get(peer)
         if known is None or _order_of(known) <= _order_of(message):
             self._votes[peer] = message
@@ -152,10 +161,11 @@ class DirectRound(ReplicaRound):
             self._advance_direct()
 
     def links_changed(self) -> None:
-        """A link that this replica waits for may be there."""
+        """Continue the attempt, since a link that it waits for may have formed or failed."""
         self._advance_direct()
 
     def _advance_direct(self) -> None:
+        """Vote once all links are ready, and start adding up once all have voted yes. Any no means the transport."""
         attempt = self._direct
         if attempt is None or attempt.squares is None or attempt.is_running:
             return

@@ -1,6 +1,8 @@
 """Lets the shards fetch a tensor before any other part sees the message that has its handle.
 
-So a job never waits for a transfer, and a transfer that fails is only a message that has not arrived.
+Over a direct link, a message carries only a *handle*, which says where its tensor lies on the sender's devices.
+`DirectPaths` holds such a message back, lets the shards pull the tensor, and then releases the message. So a job never
+waits for a transfer, and a transfer that fails is only a message that has not arrived.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class _Fetched(tuple[Any, ...]):
     """The tensors of a message whose handle the shards have fetched."""
 
     shards: int
-    """The number of the shards that have it."""
+    """The value of `DirectPaths._shards` at the time of the fetch."""
 
 
 @dataclass(frozen=True)
@@ -52,27 +54,36 @@ class DirectPaths(Part, TensorPaths):
         self._links = links
         self._numbers = count(1)
         self._shards = 0
+        """How often the shards were lost. What earlier shards have fetched has to be fetched again."""
         self._has_had_guests = False
         self._waiting: dict[int, _Waiting] = {}
         """The number of a fetch -> its message. There are no more than the neighbours have in flight."""
         self._lost: dict[int, _Waiting] = {}
+        """The failed fetches that are not reported yet."""
         self._boundary_bytes: Counter[int] = Counter()
         self._averaging_bytes = 0
 
     @property
     def is_one_cluster(self) -> bool:
-        """A guest cannot pull what it would have to check as a twin, and might forge a checksum."""
+        """Whether the run has never had a *guest*: a participant from outside the cluster, which came with a ticket.
+
+        A guest cannot pull the tensors that it would need for checking another replica, and might forge a checksum.
+        """
         return not (self._has_had_guests or self._context.decision.tickets)
 
     def reader(self, peer: str, step: int) -> str:
-        """Scores take the place of gradients in some steps of a preference tuning, and are tiny."""
+        """Return `peer` if it should pull a result over a direct link, or "" to send the result over the transport.
+
+        The transport carries whatever a guest may have to check. It also carries the tiny scores that take the place of
+        gradients in some steps of preference tuning.
+        """
         context = self._context
         may_be_checked = context.setup.consensus.check_share > 0 and not self.is_one_cluster
         is_direct = self._links.is_read_by(peer) and not may_be_checked and not context.setup.codec_steps.scores(step)
         return peer if is_direct else ""
 
     def holds_back(self, peer: str, message: Any, payload: Payload) -> bool:
-        """Begin to fetch the tensor of a handle, unless the present shards have done that."""
+        """Return whether a message must wait for its tensor. Start the fetch, unless the present shards have it."""
         if not has_handle(payload) or (isinstance(payload, _Fetched) and payload.shards == self._shards):
             return False
         assert isinstance(payload, tuple)
@@ -104,6 +115,7 @@ class DirectPaths(Part, TensorPaths):
         self.released.append((waiting.peer, waiting.message, tensors))
 
     def _lose(self, number: int, waiting: _Waiting) -> None:
+        """Drop a message whose tensor cannot be fetched, and report that after a short delay."""
         context = self._context
         context.ignore("a message whose tensor could not be fetched")
         self._lost[number] = waiting
@@ -134,7 +146,7 @@ class DirectPaths(Part, TensorPaths):
                 request_hash(self._context)
 
     def shards_lost(self) -> None:
-        """What they have fetched is gone, and the leader plans this participant's work again."""
+        """Forget all fetches, since their tensors are gone. The leader plans this participant's work again."""
         self._shards += 1
         self._forget()
 
@@ -145,11 +157,11 @@ class DirectPaths(Part, TensorPaths):
         self._waiting.clear()
 
     def count_average(self, nbytes: int) -> None:
-        """The shards have pulled this much for an average."""
+        """Count the bytes that the shards have pulled for an average."""
         self._averaging_bytes += nbytes
 
     def with_direct_bytes(self, traffic: Traffic) -> Traffic:
-        """They count at the participant that has pulled them."""
+        """Return `traffic` plus the bytes pulled since the last call. Direct bytes count at the receiver."""
         direct = self._boundary_bytes.total() + self._averaging_bytes
         self._boundary_bytes.update(traffic.boundary)
         whole = replace(

@@ -1,8 +1,11 @@
 """Lends the state, and the averages of later commits, to replicas that pull them over direct links.
 
-The training does not wait for a borrower. If it has not pulled something when that has to change, the shards keep a
-copy in the machine's memory, and making that takes time. So a state is lent early in a step, and a loan ends as soon as
-its borrower has asked for the next one.
+A *borrower* is a replica that is catching up (`borrower.py`). A *loan* lets it pull the whole state, or one averaged
+gradient, straight from this participant's shards.
+
+The training does not wait for a borrower. If a lent tensor has to change before it has been pulled, the shards keep a
+copy in host memory, and making that takes time. So a state is lent early in a step, and a loan ends as soon as its
+borrower has asked for the next one.
 """
 
 from __future__ import annotations
@@ -55,9 +58,9 @@ class StateLender(Part):
         self._borrowers: dict[str, _Borrower] = {}
         self._state: StateOffer | None = None
         self._is_state_offered = False
-        """Whether the shards have confirmed it."""
+        """Whether the shards have confirmed that `_state` can be pulled."""
         self._readers = 0
-        """See `Lend`."""
+        """The number of borrowers' ranks that were told to pull the state."""
         self._updated_at = -math.inf
         self._step_s = math.inf
         """The time between the last two updates."""
@@ -66,12 +69,13 @@ class StateLender(Part):
         self._shared: int | None = None
         """The commit of the newest state that it was asked to share with the borrower of another replica."""
         self._lent = _NOTHING
+        """What the shards were last told to lend."""
         self._keeps_next = False
         """Whether the shards were told to lend averages before they got the update that is under way."""
 
     @on_message(LoanRequest)
     def requested(self, peer: str, message: LoanRequest) -> None:
-        """A replica lacks something, or may soon."""
+        """Register a replica as a borrower, and serve it now or when there is a commit that it lacks."""
         context = self._context
         if self._links.is_in_cluster(peer) and may_receive(context, peer):
             self._borrowers[peer] = _Borrower(message.commit)
@@ -81,25 +85,26 @@ class StateLender(Part):
 
     @on_message(ShareRequest)
     def share_requested(self, peer: str, message: ShareRequest) -> None:
-        """A replica pulls a state that another one lends, and could take parts of it from here."""
+        """Let a replica pull parts of a state from here, although another replica is its lender."""
         if self._links.is_in_cluster(peer) and may_receive(self._context, peer):
             self._shared = message.commit
             self._tell_shards()
 
     def parameters_ready(self) -> None:
-        """Lend what has led here, or the state."""
+        """Record the update that has led to this commit, and serve the waiting borrowers."""
         self._note_update()
         self._serve()
 
     def parameters_missing(self) -> None:
-        """The run may have gone on during the update."""
+        """Record the last update even though the run has gone on meanwhile."""
         self._note_update()
 
     def parameters_hashed(self) -> None:
-        """A state is lent with its checksum."""
+        """Serve the borrowers that wait for a state, which can only be lent with its checksum."""
         self._serve()
 
     def _note_update(self) -> None:
+        """Measure the step's duration, and record the applied average as lendable if the shards have kept it."""
         context = self._context
         update = context.held.applied
         if update is not None:
@@ -121,6 +126,7 @@ class StateLender(Part):
         self._keeps_next = self._lent.averages_after is not None
 
     def _serve(self) -> None:
+        """Lend each waiting borrower the next average if averages can bring it up to date, and otherwise the state."""
         context = self._context
         if self._state is not None and not any(map(self._needs_state, self._borrowers.values())):
             self._state = None
@@ -142,8 +148,9 @@ class StateLender(Part):
         return borrower.pulls_state or (borrower.is_waiting and not self._leads_here(borrower.commit))
 
     def _leads_here(self, commit: int) -> bool:
+        """Whether all averages from `commit` up to the held commit are kept."""
         later = range(commit + 1, self._context.held.commit + 1)
-        return commit >= 0 and all(one in self._averages for one in later)
+        return commit >= 0 and all(later_commit in self._averages for later_commit in later)
 
     def _has_state(self) -> bool:
         """Whether a useful state is offered. If none is, begin to lend the present one."""
@@ -165,16 +172,18 @@ class StateLender(Part):
         """Whether the next update would probably come in the middle of the transfer, and is worth waiting for."""
         context = self._context
         layouts = context.setup.gradient_layouts
+        # The state is estimated as weights and two moments, with 4 bytes per value.
         transfer_s = 3 * 4 * layouts[context.me.stage].length / STATE_BYTES_PER_S if layouts else 0.0
         spent_s = context.now - self._updated_at
-        if not max(EARLY * self._step_s, self._step_s - transfer_s) < spent_s < LATE * self._step_s:
+        too_late_from_s = max(EARLY * self._step_s, self._step_s - transfer_s)
+        if not too_late_from_s < spent_s < LATE * self._step_s:
             return False
         context.timeouts.after(context.now, ("lend",), LATE * self._step_s - spent_s + context.setup.heartbeat_s, "")
         return True
 
     @on_timer("lend")
     def step_is_late(self, timer: str, text: str) -> None:
-        """A borrower may still wait."""
+        """Serve the borrowers that were waiting for the next step, since it has not come in time."""
         self._serve()
 
     def _answer(self, peer: str, offer: StateOffer) -> None:
@@ -183,20 +192,23 @@ class StateLender(Part):
         self._context.send(peer, Loan(offer))
 
     def _tell_shards(self) -> None:
-        """Let them keep what any borrower may still ask for, within the bound of a provider."""
+        """Tell the shards to keep what any borrower may still ask for, but no more averages than `kept_averages`."""
         context = self._context
         wanted = _NOTHING
         if self._borrowers:
             state = None if self._state is None else self._state.commit
-            needed = [one.commit for one in self._borrowers.values() if one.commit >= 0]
+            needed = [borrower.commit for borrower in self._borrowers.values() if borrower.commit >= 0]
             layouts = context.setup.gradient_layouts
-            most = kept_averages(4 * layouts[context.me.stage].length if layouts else 1)
+            max_averages = kept_averages(4 * layouts[context.me.stage].length if layouts else 1)
             oldest = min([*needed, context.held.commit if state is None else state])
-            wanted = Lend(state, max(oldest, context.held.commit - most), self._readers)
+            wanted = Lend(state, max(oldest, context.held.commit - max_averages), self._readers)
         if context.ready and context.held.applying is None and self._shared == context.held.commit:
             wanted = replace(wanted, shared=self._shared)
         after = wanted.averages_after
-        self._averages = {commit: one for commit, one in self._averages.items() if after is not None and commit > after}
+        self._averages = {
+            commit: offer for commit, offer in self._averages.items() if after is not None and commit > after
+        }
+        # An update that is already under way is kept only if the shards were told so before it.
         self._keeps_next = after is not None and (self._keeps_next or context.held.applying is None)
         if wanted != self._lent:
             self._lent = wanted
@@ -204,22 +216,22 @@ class StateLender(Part):
 
     @on_event(Lent)
     def lent(self, event: Lent) -> None:
-        """The state can be pulled now."""
+        """Serve the waiting borrowers, now that the shards have confirmed that the state can be pulled."""
         if self._state is not None and self._state.commit == event.state:
             self._is_state_offered = True
             self._serve()
 
     @on_timer("loan")
     def overdue(self, timer: str, peer: str, text: str) -> None:
-        """A borrower has not asked for a long time."""
+        """Drop a borrower that has not asked for a long time."""
         self._drop([peer])
 
     def peer_lost(self, peer: str) -> None:
-        """It asks again when it is back."""
+        """Drop a lost borrower. It asks again when it is back."""
         self._drop([peer])
 
     def decided(self, change: DecisionChange) -> None:
-        """Replicas that hold the commit need nothing. After a rollback, what is lent is useless."""
+        """Drop the borrowers that hold the new commit. After a rollback drop all, since what is lent is useless."""
         if change.rolled_back:
             self._shared = None
             self._drop(list(self._borrowers))
@@ -227,7 +239,7 @@ class StateLender(Part):
             self._drop(list(change.decision.holders))
 
     def shards_lost(self) -> None:
-        """The borrowers ask others."""
+        """Drop all borrowers, which then ask other replicas."""
         self._lent = _NOTHING
         self._shared = None
         self._drop(list(self._borrowers))

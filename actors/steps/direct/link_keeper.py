@@ -1,4 +1,9 @@
-"""Forms a direct link to each participant that this one exchanges tensors with, and forms it again if it breaks."""
+"""Forms a direct link to each participant that this one exchanges tensors with, and forms it again if it breaks.
+
+The shards of a participant listen at an *endpoint*. Neighbours send each other their endpoints in `LinkStatus`, and
+each side then lets its shards connect and test the link. A link is formed for each direction separately: a participant
+*reads* a peer if it can pull from it. Other parts ask `state` and `is_read_by` before they use a link.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ class LinkState(Enum):
     """Whether this participant's shards can pull from a peer."""
 
     FORMING = auto()
-    """They will know soon, or as soon as both have shards."""
+    """Not known yet: the link is being tested, or one side has no shards so far."""
     READY = auto()
     UNUSABLE = auto()
     """The transport has to carry the tensors."""
@@ -42,7 +47,7 @@ class _Link:
     failures: int = 0
     """How often it has failed to form in a row."""
     broken_in: int | None = None
-    """The `step_id` in which a transfer has failed. The rest of that step avoids the link, so it ends in any case."""
+    """The `step_id` in which a transfer has failed. The rest of that step avoids the link, so that it can finish."""
 
 
 class LinkKeeper(Part):
@@ -56,7 +61,7 @@ class LinkKeeper(Part):
         super().__init__(context)
         self._links: dict[str, _Link] = {}
         self._reported: set[str] = set()
-        """The problems that the user has heard of; an empty one once a link has formed."""
+        """What the user was told: "PEER fails" for each peer with a problem, and "" once any link has formed."""
 
     # What other parts ask
 
@@ -78,7 +83,7 @@ class LinkKeeper(Part):
         return 1 if link is None or link.endpoint is None else len(link.endpoint.addresses)
 
     def is_in_cluster(self, peer: str) -> bool:
-        """Whether a participant is one of the owner's own."""
+        """Whether a participant belongs to this cluster, that is, has not come with a ticket."""
         context = self._context
         return peer not in context.peers.tickets and peer not in context.decision.tickets.values()
 
@@ -90,7 +95,7 @@ class LinkKeeper(Part):
         return ""
 
     def failed(self, failure: TransferFailure) -> None:
-        """A transfer has failed. If its link is broken, avoid that for the rest of the step, and form it again."""
+        """If a failed transfer has broken its link, avoid the link for the rest of the step, and form it again."""
         if (link := self._links.get(failure.peer)) is not None and link.is_ready:
             link.is_ready = False
             link.broken_in = self._context.step_id
@@ -101,6 +106,7 @@ class LinkKeeper(Part):
     # Who is linked
 
     def _neighbours(self) -> list[str]:
+        """Return the reachable peers in the cluster that serve this stage or an adjacent one."""
         context = self._context
         me = context.me
         if me.stage < 0:
@@ -134,13 +140,13 @@ class LinkKeeper(Part):
             self._context.out.append(CloseLink(peer))
 
     def peer_up(self, peer: str) -> None:
-        """It may have missed the last status."""
+        """Send the status again to a peer that may have missed it, and link to it if it is a new neighbour."""
         if peer in self._links:
             self._tell(peer)
         self._review()
 
     def peer_lost(self, peer: str) -> None:
-        """Abort its transfers at once. If it is frozen, they would wait for their deadlines."""
+        """Close a lost peer's link to abort its transfers. If it is frozen, they would wait for their deadlines."""
         self._review()
 
     def decided(self, change: DecisionChange) -> None:
@@ -159,7 +165,7 @@ class LinkKeeper(Part):
         self._shards_changed()
 
     def shards_lost(self) -> None:
-        """The links have gone with them."""
+        """Mark all links as down, since they have gone with the shards, and tell the neighbours."""
         self._shards_changed()
 
     def _shards_changed(self) -> None:
@@ -179,6 +185,7 @@ class LinkKeeper(Part):
         return held.endpoint if held.built else None
 
     def _tell(self, peer: str) -> None:
+        """Send a peer this participant's endpoint, and what is known here about both directions of their link."""
         link = self._links[peer]
         known = 0 if link.endpoint is None else link.endpoint.id
         reads = self.state(peer) is LinkState.READY
@@ -200,15 +207,18 @@ class LinkKeeper(Part):
         own = self._own
         is_known = message.known == (0 if own is None else own.id)
         link.is_read = is_known and message.reads
+        # Answer if the peer is wrong about this endpoint or about being read, or is new while there is no endpoint.
         if not is_known or (own is None and is_new) or message.is_read != (self.state(peer) is LinkState.READY):
             self._tell(peer)
         self._context.everyone.links_changed()
 
     def _open(self, peer: str, link: _Link) -> None:
+        """Let the shards connect to a peer's endpoint, if both sides have one on the same kind of device."""
         own = self._own
         if problem := self._context.held.why_no_endpoint:
             self._report("", problem)
-        link.problem = link.problem if link.failures else problem
+        if not link.failures:  # a link that has failed to form stays unusable until a retry succeeds
+            link.problem = problem
         if own is None or link.endpoint is None or link.is_opening:
             return
         if own.device != link.endpoint.device:
@@ -220,7 +230,7 @@ class LinkKeeper(Part):
 
     @on_event(LinkOpened)
     def opened(self, event: LinkOpened) -> None:
-        """The shards have tested a link, within a deadline of their own."""
+        """Record the result of the shards' test of a link, which has its own deadline. Retry a failure with backoff."""
         context = self._context
         link = self._links.get(event.peer)
         if link is None or link.endpoint is None or link.endpoint.id != event.endpoint or not link.is_opening:
@@ -241,7 +251,7 @@ class LinkKeeper(Part):
 
     @on_timer("link")
     def retry(self, timer: str, peer: str, text: str) -> None:
-        """The peer is still there, so its death was not the cause."""
+        """Report the failure and try again. The peer is still there, so its death was not the cause."""
         link = self._links[peer]
         self._report(peer, link.problem)
         self._open(peer, link)
@@ -259,5 +269,5 @@ class LinkKeeper(Part):
             context.notify(DirectLinksFormed(context.me.name))
 
     def peer_forgotten(self, peer: str) -> None:
-        """Drop what the user has heard of it."""
+        """Forget that a problem with this peer was reported."""
         self._reported.discard(f"{peer} fails")

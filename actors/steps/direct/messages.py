@@ -12,7 +12,7 @@ from actors.steps.shared.endpoints import Endpoint
 
 @dataclass(frozen=True)
 class LinkStatus(Message):
-    """To the participants of the same and the adjacent stages, whenever any of this changes.
+    """The sender's side of a link. Sent to the participants of the same and the adjacent stages whenever it changes.
 
     It is repeated with each decision until the link works both ways, since it may be lost or overtaken.
     """
@@ -33,7 +33,7 @@ class LinkStatus(Message):
 
 @dataclass(frozen=True)
 class PartReady(StepMessage):
-    """To the other replicas of an average. They use their direct links only if all of them can."""
+    """A replica's vote on an average, sent to the other replicas. They use direct links only if all of them can."""
 
     is_direct = True
 
@@ -45,7 +45,7 @@ class PartReady(StepMessage):
     is_linked: bool
     """Whether the sender's gradient waits on its devices, and they can pull from all the others."""
     part: PartSize | None = None
-    """The size of the sender's part, in a run that checks work."""
+    """The size of the sender's gradient, in a run that checks work."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class LoanRequest(Message):
     is_direct = True
 
     commit: int
-    """-1 for none: a whole state is needed."""
+    """The commit that the sender holds; -1 for none: a whole state is needed."""
 
 
 @dataclass(frozen=True)
