@@ -1,4 +1,10 @@
-"""What the leader of a slot knows about its members: their reports, and what each has counted."""
+"""What the leader of a slot knows about its members: their reports, and what each has counted.
+
+The leader plans a step from the `MemberReport` of each member. A member has *counted* a microbatch if that gradient is
+in its sum. A *worker* is a reachable member that holds the step's parameters and is not excluded. In an open run,
+*founders* are the trusted members, and *contributors* the others. `MemberReports` says who can work,
+`CountedMicrobatches` which microbatches are missing or counted twice, and `StageAttempts` how far each average has got.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +35,7 @@ class MemberReports:
         self.resetting: dict[str, int] = {}
         """Workers that were told to discard what they counted -> number of that order."""
         self.resets = 0
-        """How often a worker was told so in this slot."""
+        """How often a worker was told to discard its gradients in this slot."""
         glitching = {peer for peer in context.faults.suspended if context.faults.cause(peer) is Fault.NOT_FINITE}
         self.excluded: set[str] = (context.faults.excluded_from_round | glitching) & context.view.peers
         """Excluded from this step, as they are suspended, stalled averaging or hold wrong parameters."""
@@ -79,10 +85,11 @@ class MemberReports:
         self.forget_unreachable()
 
     def take(self, peer: str, report: MemberReport) -> None:
-        """Count what a member has counted, if it is of this step."""
+        """Record the microbatches and the averaging progress in a report. If it is of another step, forget them."""
         if report.commit == self._context.step:
             most = self._context.most_microbatches
             known = self.counted.counted.get(peer, {})
+            # For earlier microbatches, prefer the loss that is already known here.
             counted = {index: known.get(index, loss) for index, loss in report.earlier_counted.items()} | report.counted
             self.counted.report(peer, {index: loss for index, loss in counted.items() if index < most})
             self.attempts.heard(peer, report.averaged)
@@ -100,12 +107,15 @@ class MemberReports:
             self.take(peer, report)
 
     def speed_changed(self, peer: str, tokens_per_s: float) -> None:
-        """Later plans count on another speed of a member."""
+        """Record a member's new speed for later plans."""
         if peer in self.reports:
             self.reports[peer] = replace(self.reports[peer], tokens_per_s=tokens_per_s)
 
     def known_of(self, peer: str) -> tuple[object, ...]:
-        """Return what plans depend on, besides what a member has counted. Its report may also disconnect others."""
+        """Return a value that changes if a member's report calls for a new plan, apart from what it has counted.
+
+        It includes all disconnected members, since one member's report may disconnect others.
+        """
         works = self.is_worker(peer)
         report = self.reports.get(peer)
         cut_off = set(filter(self.is_worker, report.unreachable)) if report is not None else set()
@@ -170,46 +180,51 @@ class MemberReports:
         return [stage for stage in range(self._context.setup.stages) if stage not in served]
 
     def readmit(self) -> set[str]:
-        """Take back excluded members without which a stage is not served, nobody reads the corpus, or activations
-        cannot pass; returns them."""
-        needed = self.missing_stages() or ([] if self.has_route else range(self._context.setup.stages))
-        back = {peer for peer in self.excluded if self.stage_of(peer) in needed and peer in self.reports}
+        """Take back the excluded members that the step cannot do without, and return them.
+
+        They are needed if a stage has no worker, if activations cannot pass, or if nobody reads the corpus.
+        """
+        needed: Sequence[int] = self.missing_stages()
+        if not needed and not self.has_route:
+            needed = range(self._context.setup.stages)
+        readmitted = {peer for peer in self.excluded if self.stage_of(peer) in needed and peer in self.reports}
         if self.missing_stages():  # contributors would not help
-            back = set(founders_among(self._context, back))
+            readmitted = set(founders_among(self._context, readmitted))
         last = self._excluded_last
         step = self._context.step
-        others = {self.stage_of(peer) for peer in back - {last} if self.reports[peer].commit == step}
-        if self._context.view.tolerated and self.stage_of(last) in others.intersection(self.missing_stages()):
-            back.discard(last)  # it may have accused the others, and would do so again
+        stages_of_others = {self.stage_of(peer) for peer in readmitted - {last} if self.reports[peer].commit == step}
+        if self._context.view.tolerated and self.stage_of(last) in stages_of_others.intersection(self.missing_stages()):
+            # Others can serve its stage, so the last one stays out. It may have accused them, and would do so again.
+            readmitted.discard(last)
         if not self.origins():
-            back |= {peer for peer in self.excluded if peer in self.reports and self.reports[peer].data_ok}
-        self.excluded -= back
-        return back
+            readmitted |= {peer for peer in self.excluded if peer in self.reports and self.reports[peer].data_ok}
+        self.excluded -= readmitted
+        return readmitted
 
     def generations(self) -> dict[str, int]:
         """Return the generation of each member that reported."""
         return {peer: report.generation for peer, report in self.reports.items()}
 
     def exclude_unreachable(self) -> set[str]:
-        """Exclude workers so that the others can finish the step; returns those that took part until now.
+        """Exclude workers with broken links so that the others can finish the step. Return the newly excluded ones.
 
         Computed from the newest reports each time, so workers that are reached again take part again.
         """
         before = self.disconnected
         self.disconnected = set()
-        corpus = [peer for peer, report in self.reports.items() if report.data_ok]
+        with_corpus = [peer for peer, report in self.reports.items() if report.data_ok]
         strict = self.resets > MAX_RESETS
         workers = self.workers()
         founders = self._context.trust.preferred_workers(workers)
         stages = self.by_stage(workers)
-        unreachable = self.reachability.judge(stages, self.unreachable, corpus, strict=strict)
+        unreachable = self.reachability.judge(stages, self.unreachable, with_corpus, strict=strict)
         if self.reachability.giving_way:
             self.disconnected = set(self.reachability.giving_way)
             stages = self.by_stage(self.workers())
-        self.disconnected |= disconnected(stages, unreachable, corpus, strict=strict, founders=founders)
+        self.disconnected |= disconnected(stages, unreachable, with_corpus, strict=strict, founders=founders)
         # A contributor that reaches only idle holders would keep those of its own stage idle, too.
-        while founders and (strangers := self._most_stranded(founders)):
-            self.disconnected |= strangers
+        while founders and (stranded := self._most_stranded(founders)):
+            self.disconnected |= stranded
         for peer in sorted(self.disconnected):
             self.counted.forget(peer)
         for peer in sorted((before - self.disconnected) & self.reports.keys()):
@@ -227,7 +242,7 @@ class MemberReports:
 
     @property
     def unreachable(self) -> dict[str, tuple[str, ...]]:
-        """Return whom members cannot reach. One that names itself is faulty or malicious, and must not stop others."""
+        """Whom each member cannot reach. A faulty or malicious claim not to reach itself is ignored."""
         return {
             peer: tuple(other for other in cut_off if other != peer) if (cut_off := report.unreachable) else ()
             for peer, report in self.reports.items()
@@ -243,14 +258,14 @@ class MemberReports:
     def reached_by_others(self, stages: Collection[int]) -> list[str]:
         """Return members of these stages that cannot be reached from here, but from another voter."""
         context = self._context
-        told = [report for peer, report in self.reports.items() if not context.view.is_outside_committee(peer)]
+        voter_reports = [report for peer, report in self.reports.items() if not context.view.is_outside_committee(peer)]
         return [
             member.peer_id
             for member in context.view.members
             if member.stage in stages
             and member.peer_id not in context.peers.reachable
             and member.peer_id not in context.peers.gone
-            and any(member.peer_id not in report.unreachable for report in told)
+            and any(member.peer_id not in report.unreachable for report in voter_reports)
         ]
 
     def with_other_config(self) -> list[str]:
@@ -351,11 +366,11 @@ class CountedMicrobatches:
 
     def holders(self, index: int) -> Route:
         """Return who has counted a microbatch, one worker for each stage; empty strings where none has."""
-        found = [""] * self._stages
+        route = [""] * self._stages
         for peer, stage in sorted(self._counters.get(index, {}).items(), reverse=True):
             if peer in self.workers:
-                found[stage] = peer
-        return tuple(found)
+                route[stage] = peer
+        return tuple(route)
 
     def missing(self, indices: Iterable[int]) -> list[int]:
         """Return microbatches that at least one stage has not counted."""
@@ -410,7 +425,10 @@ class StageAverage:
 
 
 class StageAttempts:
-    """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too.
+    """How far each stage has got with its average in one round.
+
+    An *attempt* is the averaging that one order of the leader has started. It proceeds chunk by chunk. Members' reports
+    are enough to resume it, so a new leader can, too.
 
     Args:
         is_believed: returns whether a member is believed about which attempt is the newest.
@@ -423,26 +441,26 @@ class StageAttempts:
         self._running: dict[int, StageAverage] = {}
         """Stage -> what it averages undisturbed, or has averaged."""
         self._void: PlanNumber = (0, 0, 0)
-        """Attempts of this order and earlier ones are of no use."""
+        """The number of the last order that was given up. Attempts of this order and earlier ones are ignored."""
         self.are_wrong = False
         """Whether members have to be told to drop their chunks. A later leader would otherwise resume with them."""
         self.is_mixed = False
         """Whether the averages may have different passes of a microbatch."""
 
     def heard(self, peer: str, attempt: Attempt | None) -> None:
-        """Take a member's report. It may have been sent before the last order arrived."""
+        """Record a member's progress, unless the report is outdated: it may have left before the last order arrived."""
         known = self._reached.get(peer)
         if attempt is not None and attempt.order > self._void and (known is None or attempt.order >= known.order):
             self._reached[peer] = attempt
 
     def stalled(self, peer: str, final: int | None = None) -> None:
-        """A member's stage needs another attempt. `final`: the chunks that this member can resume with, if it says."""
-        self._running = {stage: one for stage, one in self._running.items() if peer not in one.group}
+        """Mark a member's stage for another attempt. `final`: the chunks that this member can resume with, if known."""
+        self._running = {stage: average for stage, average in self._running.items() if peer not in average.group}
         if final is not None and (known := self._reached.get(peer)) is not None:
             self._reached[peer] = Attempt(known.order, known.length, final)
 
     def forget(self, peer: str) -> None:
-        """A member is lost, or what it had."""
+        """Forget the progress of a member that is lost or has lost its work, and mark its stage for another attempt."""
         self.stalled(peer)
         self._reached.pop(peer, None)
 
@@ -483,14 +501,16 @@ class StageAttempts:
             before = self._running.get(stage)
             is_same = before is not None and (before.attempt.length, before.work) == (fresh.length, work)
             if before is not None and is_same and set(workers).issuperset(before.group):
-                continue
+                continue  # the stage has lost nobody and has the same work, so its average goes on
             group = self.taking_part(workers)
             reached = [self._reached[peer] for peer in group]
-            resumes = work.keys() <= set(group) and {one.length for one in reached} == {fresh.length}
-            attempt = Attempt(fresh.order, fresh.length, max(0, min(one.chunks for one in reached)) if resumes else 0)
+            # Resume only if all who have gradients were in the last attempt, and that had the same length.
+            resumes = work.keys() <= set(group) and {progress.length for progress in reached} == {fresh.length}
+            kept_chunks = max(0, min(progress.chunks for progress in reached)) if resumes else 0
+            attempt = Attempt(fresh.order, fresh.length, kept_chunks)
             members = tuple(group if attempt.chunks else workers)
             self._running[stage] = StageAverage(attempt, members, weigh(members), work)
             self._reached |= dict.fromkeys(members, attempt)
-        attempts = {one.attempt for one in self._running.values()}
-        self.is_mixed = len(attempts) > 1 or any(one.chunks for one in attempts)
+        attempts = {average.attempt for average in self._running.values()}
+        self.is_mixed = len(attempts) > 1 or any(running.chunks for running in attempts)
         return dict(sorted(self._running.items()))

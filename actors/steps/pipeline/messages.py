@@ -1,4 +1,8 @@
-"""Microbatches on their way through the stages and back."""
+"""The messages that carry microbatches through the stages and back, and that report on them.
+
+A microbatch goes from its origin to the last stage in `Forward` messages, and its gradient returns in `Backward`
+messages. `PipelineDone` and `MicrobatchDone` take the result to the origin and the leader. The rest report failures.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class Forward(StepMessage):
     stage: int
     route: PlannedRoute
     signed: tuple[SignedAnswer, ...] = ()
-    """In a run that checks work: the sender's answer, and the one that it was given, if any."""
+    """In a run that checks work: the signed statements of the sender's output and, if any, of its input."""
 
     @property
     def boundary(self) -> int:
@@ -46,7 +50,7 @@ class Backward(StepMessage):
     loss: float
     route: PlannedRoute
     signed: tuple[SignedAnswer, ...] = ()
-    """In a run that checks work: the sender's answer, and the one that it was given, if any."""
+    """See `Forward.signed`."""
 
     @property
     def boundary(self) -> int:
@@ -145,7 +149,7 @@ class NotFiniteReceived(StepMessage):
 
 @dataclass(frozen=True)
 class PartFailed(Message):
-    """To the founders: a user's part has raised an exception in the sender's shards."""
+    """To the founders (the trusted members): a user's own code has raised an exception in the sender's shards."""
 
     members_only = True
 

@@ -61,12 +61,12 @@ class MicrobatchOrigin(Part):
     def follow_plan(self) -> None:
         """Continue microbatches whose route has not changed, and start the others; report again what is done."""
         context = self._context
-        mine = {key: route for key, route in context.plan.routes.items() if route.origin == context.me.peer_id}
-        for key in [key for key, route in self._flying.items() if mine.get(key) != route]:
+        own_routes = {key: route for key, route in context.plan.routes.items() if route.origin == context.me.peer_id}
+        for key in [key for key, route in self._flying.items() if own_routes.get(key) != route]:
             self._landed(key)
         self._queue.clear()
         self._untold.clear()
-        for key, route in mine.items():
+        for key, route in own_routes.items():
             if key in self._done and self._done[key].route == route:
                 self._untold[key] = self._done[key]
             elif key not in self._flying:
@@ -85,7 +85,7 @@ class MicrobatchOrigin(Part):
 
     @on_event(TokensRead)
     def read(self, event: TokensRead) -> None:
-        """Pass the news to all parts, because replicas that check another's pass read tokens, too."""
+        """Announce the tokens to all parts, because replicas that check another's pass read tokens, too."""
         self._context.everyone.tokens_read(event.tokens)
 
     def tokens_read(self, tokens: TokensOf) -> None:
@@ -102,7 +102,7 @@ class MicrobatchOrigin(Part):
 
     @on_message(PipelineDone)
     def pipeline_done(self, peer: str, message: PipelineDone) -> None:
-        """A microbatch has passed all stages."""
+        """Record a finished microbatch, report it to the leader now or in a batch, and start the next one."""
         context = self._context
         key = (message.purpose, message.index)
         if self._flying.get(key) != message.route:
@@ -115,7 +115,8 @@ class MicrobatchOrigin(Part):
         )
         self._done[key] = self._untold[key] = done
         delay_s = context.mesh.rules.report_delay * context.setup.heartbeat_s
-        if not (delay_s and (self._flying or self._queue)):  # the last report is never held back
+        is_last = not self._flying and not self._queue
+        if not delay_s or is_last:  # the last report is never held back
             self.tell_leader()
         elif not context.timeouts.is_running(("untold",)):
             context.timeouts.after(context.now, ("untold",), delay_s, "")
@@ -123,7 +124,7 @@ class MicrobatchOrigin(Part):
 
     @on_timer("origin")
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
-        """A microbatch did not come back in time: the leader may choose another route."""
+        """Report a late microbatch to the leader, which may choose another route, and wait again for longer."""
         context = self._context
         route = self._flying[purpose, index]
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))

@@ -38,10 +38,14 @@ class PipelineSchedule:
     """Whether the last stage computes forward and backward pass of a microbatch without a break."""
 
     def cost(self, kind: JobKind) -> float:
-        """Return the share of a pass in the work for a microbatch: its forward pass, the gradient of its input and
-        those of the weights take a third each."""
+        """Return a job's share of the work for one microbatch.
+
+        The forward pass, the gradient of the input and the gradients of the weights take a third each.
+        """
         thirds = {JobKind.BACKWARD: 2, JobKind.LOSS: 3}.get(kind, 1)
-        return (thirds - (self.weights_apart and thirds > 1)) / 3
+        if self.weights_apart and thirds > 1:  # the weight gradients are a job of their own
+            thirds -= 1
+        return thirds / 3
 
 
 ONE_F_ONE_B: Final = PipelineSchedule(
@@ -59,7 +63,7 @@ fill the time in which the stage would wait (Qi et al., ZB-H1, arXiv 2401.10241)
 GPIPE: Final = PipelineSchedule("gpipe", backward_first=False, queued=MAX_RUNNING, loss_is_one_pass=True)
 """Forward passes go first, and nothing limits how many activations are stashed (Huang et al., arXiv 1811.06965)."""
 
-SCHEDULES: Final = {ScheduleName(one.name): one for one in (ZERO_BUBBLE, ONE_F_ONE_B, GPIPE)}
+SCHEDULES: Final = {ScheduleName(schedule.name): schedule for schedule in (ZERO_BUBBLE, ONE_F_ONE_B, GPIPE)}
 """The schedules that runs can have."""
 
 

@@ -43,7 +43,7 @@ def segments(route: PlannedRoute) -> set[Segment]:
 
 
 class StragglerWatch[Key: Hashable]:
-    """Follows the microbatches of one plan.
+    """Lets the leader track which microbatches of one plan are in flight, from the completions alone.
 
     Args:
         setup: of the run.
@@ -62,7 +62,7 @@ class StragglerWatch[Key: Hashable]:
         self._open = dict(routes)
         self._done = done
         self._places: dict[Key, int] = {}
-        """Microbatch -> how many have begun before it."""
+        """Microbatch -> its *place*: how many have begun before it."""
         self._newest: dict[Segment, int] = {}
         """Segment -> the highest place of a microbatch that has passed it and is done."""
         self._shared: dict[Segment, tuple[float, int]] = {}
@@ -80,7 +80,7 @@ class StragglerWatch[Key: Hashable]:
             self._begin_next(route.origin)
 
     def completed(self, now: float, key: Key, share_without: Callable[[Segment], float]) -> Straggler | None:
-        """A microbatch is done. Return what all others in flight wait for, if there is such a thing.
+        """Record a finished microbatch. Return the worker or link that all others in flight wait for, if there is one.
 
         `share_without` returns the share of its stage's speed that is left without a segment; 0 if it is needed.
         """
@@ -90,21 +90,23 @@ class StragglerWatch[Key: Hashable]:
         if not self._done or not self._flying:
             return None
         flying = self._flying
-        shared = [one for one in segments(self._open[next(iter(flying))]) if self._passing[one] == len(flying)]
-        self._shared = {one: self._shared.get(one, (now, self._done)) for one in shared}
-        if not (avoidable := [one for one in sorted(shared) if share_without(one) > 0]):
+        shared = [
+            segment for segment in segments(self._open[next(iter(flying))]) if self._passing[segment] == len(flying)
+        ]
+        self._shared = {segment: self._shared.get(segment, (now, self._done)) for segment in shared}
+        if not (avoidable := [segment for segment in sorted(shared) if share_without(segment) > 0]):
             return None
-        middle = median_low(self._places[one] for one in flying)
-        # They do not wait for a segment through which a later microbatch has overtaken half of them.
-        suspects = [one for one in avoidable if self._newest.get(one, 0) <= middle]
+        median_place = median_low(self._places[other] for other in flying)
+        # A segment is not the bottleneck if a later microbatch has passed it and overtaken half of those in flight.
+        suspects = [segment for segment in avoidable if self._newest.get(segment, 0) <= median_place]
         likely = max(suspects, key=len, default=None)  # to avoid a link by mistake costs less than to avoid a worker
         return self._straggler(likely, share_without(likely)) if likely else None
 
     def _land(self, key: Key, route: PlannedRoute) -> None:
         passed = segments(route)
         place = self._places.get(key, 0)
-        for one in passed:
-            self._newest[one] = max(self._newest.get(one, 0), place)
+        for segment in passed:
+            self._newest[segment] = max(self._newest.get(segment, 0), place)
         if key in self._flying:
             self._flying.remove(key)
             self._passing.subtract(passed)
@@ -127,8 +129,10 @@ class StragglerWatch[Key: Hashable]:
         After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1).
         """
         since, done = self._shared[segment]
+        # The cost of other routes: a whole step at the pace before the straggler, with the speed left without it.
         step_s = (since - self._began) / done * self._microbatches / share
         waiting = sum(segment in segments(route) for route in self._open.values())
         returned = self._done - done
+        # Waiting costs t * waiting / (returned + 1). Solve for the t at which that equals `step_s`.
         patience_s = max(PATIENCE * self._setup.min_timeout_s, step_s * (returned + 1) / waiting)
         return Straggler(segment, since, returned, since + patience_s)
