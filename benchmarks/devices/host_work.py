@@ -24,12 +24,12 @@ from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.generic import experts
 from sharding.generic.library import quietly
-from sharding.inspection.settings import pretrained_settings
 from sharding.local_config import LocalConfig
 from sharding.model.loading import frozen_layers
 from sharding.model.stage import build_stage
 from sharding.parallel.frozen import ALWAYS_FUSED_ROWS
 from sharding.plan.partition import partition, whole_stage
+from sharding.pretrained.model_settings import pretrained_settings
 
 EXPERTS = {"num_experts": 128, "num_local_experts": 128, "num_experts_per_tok": 8, "num_hidden_layers": 2}
 WIDE_EXPERTS = {"hidden_size": 512, "moe_intermediate_size": 192, "num_hidden_layers": 2}

@@ -61,7 +61,7 @@ class FamilyRank:
         """Return the largest error. The first rank compares a pass without dropout, and the second one with it."""
         variants = [model, replace(model, dropout=True)]
         blocks = {"FEWEST_QUERIES": BLOCK, "EAGER_QUERIES": BLOCK}
-        with quietly(), patch.multiple("sharding.model.context_attention", **blocks):  # type: ignore[call-overload]
+        with quietly(), patch.multiple("sharding.generic.context_attention", **blocks):  # type: ignore[call-overload]
             found = [_computed(variant, self._group) for variant in variants][self._group.rank]
             wanted = _computed(variants[self._group.rank], ALONE)
         floor = 1e-2 * max(float(gradient.abs().max()) for gradient in wanted[1:])  # some are only noise

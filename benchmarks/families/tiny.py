@@ -13,8 +13,8 @@ from rich.progress import track
 from benchmarks.families.equality import BOUNDS, Outcome, compare
 from benchmarks.families.tiny_models import FAMILIES
 from sharding.generic.library import quietly
-from sharding.generic.version import installed_version
 from sharding.pretrained.families import CLASSES
+from sharding.pretrained.transformers_version import installed_version
 
 BEGIN = "<!-- scripts/bench families --only tiny --table benchmarks/studies/architectures.md -->"
 END = "<!-- end of the table -->"

@@ -11,9 +11,9 @@ from benchmarks.families.tiny_models import save_tiny_model
 from benchmarks.large.published_models import publish
 from benchmarks.large.shapes import shape_of, write_model
 from sharding.config import ModelConfig
-from sharding.inspection.settings import pretrained_settings
 from sharding.model.stage import build_stage
 from sharding.plan.partition import StageSpec
+from sharding.pretrained.model_settings import pretrained_settings
 from sharding.pretrained.stored import stored_tensors
 from sharding.zero.heap import trim_heap
 

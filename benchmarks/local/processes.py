@@ -20,7 +20,7 @@ DEADLINE_S = 600.0
 FAMILIES = ("llama", "gemma3", "qwen3_moe", "deepseek_v3")
 PRELOADED = (
     *(f"transformers.models.{family}.modeling_{family}" for family in FAMILIES),
-    *("deepspeed", "benchmarks.local.engine_rank", "sharding.model.generic_stage", "sharding.inspection.inspection"),
+    *("deepspeed", "benchmarks.local.engine_rank", "sharding.generic.generic_stage", "sharding.inspection.inspection"),
 )
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from orchestrator.config.local_checks import variants
 from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
+from sharding.config import ModelConfig
+from sharding.extensions import Hook
+
+_DROPOUT_PROBLEM: Hook[Callable[[ModelConfig], str]] = Hook("sharding", "dropout_trial", "dropout_problem")
+"""Tries the dropout of a model of transformers, and returns why it cannot take effect; mostly an empty text."""
 
 
 def dropout_defaults(config: RunConfig, given: Collection[str]) -> dict[str, object]:
@@ -32,8 +37,7 @@ def check_dropout(config: RunConfig) -> None:
             raise ConfigError(f"{key}.compile=true cannot compile blocks that have dropout. Leave it out.")
     if model.generic is None:
         return
-    from sharding.inspection.dropout_trial import dropout_problem  # it imports torch
-
+    dropout_problem = _DROPOUT_PROBLEM.require("model.dropout")
     if problem := dropout_problem(model):
         rates = ", ".join(f"{name}={rate:g}" for name, rate in model.dropout_rates.items())
         raise ConfigError(f"This model's config has {rates}, but {problem}. Set model.dropout=false.")

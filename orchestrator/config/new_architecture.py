@@ -13,8 +13,8 @@ from orchestrator.config.validation import typed
 from orchestrator.environment.installation.run_configs import EXPERTS
 from sharding.architecture import parse_architecture
 from sharding.config import ModelConfig
-from sharding.inspection.settings import new_model_settings
 from sharding.pretrained.config_source import ConfigSource, config_source
+from sharding.pretrained.model_settings import new_model_settings
 
 EXAMPLES = {"example:experts_30b": EXPERTS}
 CHANGEABLE = ("vocab_size", "pad_token_id", "max_positions")

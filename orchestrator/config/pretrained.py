@@ -16,11 +16,11 @@ from orchestrator.config.validation import typed
 from sharding.architecture import ALL_LINEAR, parse_architecture
 from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO, codec_method
 from sharding.config import ModelConfig
-from sharding.generic.version import check_transformers
-from sharding.inspection.settings import pretrained_settings, splits_tokens_setting, sublayers_setting
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.model_settings import pretrained_settings, splits_tokens_setting, sublayers_setting
+from sharding.pretrained.transformers_version import check_transformers
 
 OWN_DECODER = ("rope_", "norm_eps", "family", "head_dim", "sliding_window")
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")

@@ -17,11 +17,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from sharding.config import ModelConfig
 from sharding.custom_block.trials import FEWEST_TOKENS, outputs
-from sharding.inspection.comparison import is_near
 from sharding.model.block_runner import mask_argument, takes_text_mask
 from sharding.model.keyed_draws import UnkeyedDrawError, draws_numbers, keyed_draws
 from sharding.model.own_block import new_block, seeded
 from sharding.model.row_keys import RowKeys
+from sharding.model.tolerance import is_near
 from sharding.model.usual_values import on_new_parameters, with_stand_ins
 
 ROWS = 3

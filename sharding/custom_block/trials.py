@@ -20,12 +20,12 @@ from torch import Tensor, nn
 
 from sharding.block_layers import MATRICES, LayerType
 from sharding.config import ModelConfig
-from sharding.inspection.comparison import is_near
 from sharding.model.block_runner import mask_argument, takes_text_mask
 from sharding.model.blocks import Attention, FeedForward
 from sharding.model.keyed_draws import keyed_draws
 from sharding.model.own_block import new_block, seeded
 from sharding.model.row_keys import RowKeys
+from sharding.model.tolerance import is_near
 from sharding.model.usual_values import with_stand_ins
 from sharding.parts import PartError
 

@@ -19,10 +19,10 @@ from sharding.engine.spec import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, Computed, NewSequence, can_roll_back, common_prefix
 from sharding.generation.decoder import CachedSequence, follow
 from sharding.generation.engine import ServingEngine
-from sharding.inspection.settings import pretrained_settings
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.files import commit_of
+from sharding.pretrained.model_settings import pretrained_settings
 
 log = logging.getLogger("tessera.generation")
 KEPT_CACHES = 4

@@ -19,7 +19,7 @@ from sharding.config import ModelConfig
 from sharding.engine.host_copies import copy_values
 from sharding.generation.layers import Span
 from sharding.generation.weights import DecoderWeights
-from sharding.model.generic_stage import GenericStage
+from sharding.generic.generic_stage import GenericStage
 from sharding.model.interface import PassContext
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.loading import Values, freeze, load_slice

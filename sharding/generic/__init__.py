@@ -15,3 +15,5 @@ Without drafts, a cache is reused only if all of it is the beginning of the next
 
 In a model with drafts, layers with a sliding window keep all keys.
 """
+
+HOOK_MODULES = ("sharding.generic.generic_stage", "sharding.generic.initialization", "sharding.generic.library")

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from sharding.architecture import Architecture, Role
-from sharding.generic.library import UnfitModelError, empty_model, library, quietly
+from sharding.generic.library import empty_model, library, quietly
+from sharding.pretrained.transformers_version import UnfitModelError
 from sharding.pretrained.weights import held_value
 
 HASH_TABLE = ".tid2eid"

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from sharding.architecture import BALANCE_SWITCH, config_value
-from sharding.generic.version import check_transformers, installed_version
+from sharding.pretrained.transformers_version import UnfitModelError, check_transformers, installed_version
 
 LEFT_OUT = ("auto_map", "custom_pipelines", "quantization_config", "transformers_version", "return_dict")
 SPECIAL_FLOAT = "__float__"
@@ -26,10 +26,6 @@ RECORDED = ("output_attentions", "output_hidden_states", BALANCE_SWITCH)
 AS_IN_TRAINING = {"rescale_every": 0, "max_inference_chunksize": 1 << 40}
 """Outside of training, RWKV would scale its weights in place, and xLSTM would divide long texts by means of a cache."""
 _ONE_THREAD = threading.RLock()
-
-
-class UnfitModelError(ValueError):
-    """A model cannot be computed in stages. The message is the reason, as the second half of a sentence."""
 
 
 class BrokenConfigError(UnfitModelError):

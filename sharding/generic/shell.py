@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from sharding.generic.library import UnfitModelError, compute_buffers
+from sharding.generic.library import compute_buffers
+from sharding.pretrained.transformers_version import UnfitModelError
 
 
 @dataclass(frozen=True)

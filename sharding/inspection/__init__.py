@@ -6,3 +6,12 @@ logits, gradients and cached decoding. The same copy shows whether packing and d
 runs at its real size on tensors without memory, which gives its FLOPs, activations and cache. All this takes between a
 few seconds and half a minute.
 """
+
+HOOK_MODULES = (
+    "sharding.inspection.context_trial",
+    "sharding.inspection.dropout_trial",
+    "sharding.inspection.ignored_values",
+    "sharding.inspection.inspection",
+    "sharding.inspection.new_model",
+    "sharding.inspection.tensors",
+)

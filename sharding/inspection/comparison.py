@@ -22,25 +22,24 @@ from torch.utils._pytree import tree_leaves
 
 from sharding.architecture import BALANCING_BIASES, Architecture, Role
 from sharding.config import ModelConfig
+from sharding.generic.balance import can_balance
 from sharding.generic.cache import StageCache, has_only_attention
+from sharding.generic.generic_stage import GenericStage, positions_after
 from sharding.generic.initialization import Initializer
-from sharding.generic.library import UnfitModelError
 from sharding.inspection.description import Inspected
 from sharding.inspection.tensors import saved_tensors
 from sharding.inspection.tiny_copy import TinyCopy, first_line
 from sharding.length_switch import length_switch
-from sharding.model.balance import can_balance
-from sharding.model.generic_stage import GenericStage, positions_after
 from sharding.model.interface import PassContext
 from sharding.model.stage import build_stage
+from sharding.model.tolerance import TOLERANCE, is_near
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.partition import partition
+from sharding.pretrained.transformers_version import UnfitModelError
 from sharding.pretrained.weights import held_value
 
 TOKENS = 9
 PROMPT = 5
-TOLERANCE = 1e-4
-"""The largest error of logits, relative to the largest logit. Gradients may have ten times as much."""
 
 
 class Comparison:
@@ -278,11 +277,6 @@ def value_in(files: Mapping[str, Tensor], architecture: Architecture, name: str)
     """Return the value of a stage's parameter, given the tensors that the model's files would have."""
     place = architecture.find(name)[1]
     return held_value(files[place.name] if place.expert is None else files[place.name][place.expert], place)
-
-
-def is_near(found: Tensor, wanted: Tensor, tolerance: float = TOLERANCE, floor: float = 0.0) -> bool:
-    """Whether values equal the wanted ones, within a tolerance that is relative to the largest."""
-    return bool((found - wanted).abs().max() <= tolerance * wanted.abs().max().clamp_min(floor))
 
 
 def _gives(compute: Callable[[], Tensor], wanted: Tensor) -> bool:

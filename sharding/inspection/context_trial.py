@@ -22,14 +22,15 @@ from torch.overrides import TorchFunctionMode
 
 from sharding.architecture import Architecture
 from sharding.config import ModelConfig
+from sharding.generic.context_attention import counts_from_cache
 from sharding.generic.library import quietly
-from sharding.inspection.comparison import is_near, value_in
+from sharding.inspection.comparison import value_in
 from sharding.inspection.description import Inspected
 from sharding.inspection.tensors import saved_tensors
 from sharding.inspection.tiny_copy import TinyCopy, tiny_copy
-from sharding.model.context_attention import counts_from_cache
 from sharding.model.interface import PassContext, StageModule
 from sharding.model.stage import build_stage
+from sharding.model.tolerance import is_near
 from sharding.packed_rows import text_positions
 from sharding.parallel.context import Attend, TokenShare, attend_to_heads
 from sharding.parallel.group import RankGroup

@@ -12,10 +12,11 @@ from torch.utils._pytree import tree_leaves
 
 from sharding.architecture import Architecture, LayerKind, Role, TensorSpec
 from sharding.generic.conversion import convert_layer
-from sharding.generic.library import UnfitModelError, balance_switch, empty_model, layers_path, plain_config
+from sharding.generic.library import balance_switch, empty_model, layers_path, plain_config
 from sharding.generic.shell import LayerCall, Shell
 from sharding.inspection.tensors import FileNames, layer_tensors, saved_tensors
 from sharding.inspection.tiny_copy import stated_length
+from sharding.pretrained.transformers_version import UnfitModelError
 
 BATCH = 2
 TOKENS = 3

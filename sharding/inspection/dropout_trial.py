@@ -11,13 +11,13 @@ from torch import Tensor
 
 from sharding.config import ModelConfig
 from sharding.generic.library import quietly
-from sharding.inspection.comparison import is_near
 from sharding.inspection.description import Inspected
 from sharding.inspection.tensors import saved_tensors
 from sharding.inspection.tiny_copy import first_line, tiny_copy
 from sharding.model.interface import PassContext
 from sharding.model.row_keys import RowKeys
 from sharding.model.stage import whole_model
+from sharding.model.tolerance import is_near
 
 ROWS = 3
 TOKENS = 11

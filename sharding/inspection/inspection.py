@@ -17,15 +17,15 @@ from torch.utils.flop_counter import FlopCounterMode
 from sharding.architecture import Architecture, LayerCosts
 from sharding.generic.cache import StageCache
 from sharding.generic.conversion import convert_layer
-from sharding.generic.library import BrokenConfigError, UnfitModelError, empty_model, library, quietly, read_config
+from sharding.generic.library import BrokenConfigError, empty_model, library, quietly, read_config
 from sharding.generic.shell import LayerCall, Shell, end_pass, zeros_without_memory
-from sharding.generic.version import installed_version, requirement
 from sharding.inspection.comparison import Comparison
 from sharding.inspection.context_trial import splits_tokens
 from sharding.inspection.description import Inspected
 from sharding.inspection.lengths import dense_tokens, position_limit
 from sharding.inspection.sublayers import find_sublayers
 from sharding.inspection.tiny_copy import TinyCopy, first_line, tiny_copy
+from sharding.pretrained.transformers_version import UnfitModelError, installed_version, requirement
 from sharding.sublayers import sublayers_text
 
 TOKENS = 256

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 
 from sharding.architecture import config_value
-from sharding.generic.library import UnfitModelError, read_config
+from sharding.generic.library import read_config
 from sharding.inspection.tiny_copy import POSITIONS, TinyCopy, table_length
+from sharding.pretrained.transformers_version import UnfitModelError
 
 
 def position_limit(config: Mapping[str, Any], copy: TinyCopy) -> int:

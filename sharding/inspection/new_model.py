@@ -9,7 +9,6 @@ from typing import Any
 from sharding.architecture import BALANCE_WEIGHTS, config_value
 from sharding.generic.library import (
     BrokenConfigError,
-    UnfitModelError,
     balance_switch,
     library,
     model_class,
@@ -20,6 +19,7 @@ from sharding.generic.library import (
 from sharding.inspection.inspection import inspect_model, is_computable
 from sharding.inspection.misfit_defaults import misfit_defaults
 from sharding.inspection.tiny_copy import first_line
+from sharding.pretrained.transformers_version import UnfitModelError
 
 OF_THE_FILES = ("dtype", "torch_dtype")
 """These describe published weights. `model.dtype` decides for new ones."""

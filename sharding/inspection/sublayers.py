@@ -28,11 +28,11 @@ from sharding.generic.conversion import convert_layer
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
 from sharding.generic.tensor_parallel import KV_GROUPS, drawing_own_heads, slice_layer
-from sharding.inspection.comparison import is_near
 from sharding.inspection.description import Inspected
 from sharding.inspection.tiny_copy import random_values, with_twice_the_heads
 from sharding.model.keyed_draws import keyed_draws
 from sharding.model.row_keys import RowKeys
+from sharding.model.tolerance import is_near
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
 from sharding.sublayers import Division, Sublayer, Sublayers

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from sharding.architecture import EXPERT, LAYER, Role, TensorSpec
 from sharding.generic.experts import MATRICES, is_fused, is_transposed
-from sharding.generic.library import UnfitModelError
-from sharding.model.balance import routers
+from sharding.model.routers import routers
+from sharding.pretrained.transformers_version import UnfitModelError
 
 READ_BY_KERNELS = ("out_proj", "x_proj", "dt_proj")
 """Mamba's kernels read the weights of these linear layers without calling them, so an adapter would have no effect."""

@@ -11,15 +11,9 @@ from typing import Any
 
 import torch
 
-from sharding.generic.library import (
-    BrokenConfigError,
-    UnfitModelError,
-    compute_buffers,
-    empty_model,
-    layers_path,
-    read_config,
-)
+from sharding.generic.library import BrokenConfigError, compute_buffers, empty_model, layers_path, read_config
 from sharding.generic.shell import zeros_without_memory
+from sharding.pretrained.transformers_version import UnfitModelError
 
 VOCABULARY = 128
 POSITIONS = 32

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
 from blake3 import blake3
 from torch import Tensor
 
+from sharding.architecture import Architecture
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
-from sharding.generic.initialization import Initializer
+from sharding.extensions import Hook
 from sharding.model.learned_ends import both_ends
 from sharding.model.own_block import seeded_block
 from sharding.model.usual_values import with_usual_values
@@ -26,6 +28,16 @@ from sharding.pretrained.quantized_cache import content_hash
 from sharding.pretrained.stage_tensors import held_form
 from sharding.pretrained.stored import TensorSource
 from sharding.pretrained.weights import PretrainedWeights, read_whole
+
+
+class FamilyValues(Protocol):
+    """Draws the first values of a new model as its family in transformers does."""
+
+    def value(self, name: str, shape: Sequence[int], seed: int) -> Tensor:
+        """Return a stage's parameter in fp32."""
+
+
+_INITIALIZER: Hook[Callable[[Architecture], FamilyValues]] = Hook("sharding", "initialization", "Initializer")
 
 
 class InitialValues:
@@ -63,9 +75,9 @@ class InitialValues:
         return _rounded(read_whole(source), self._model)
 
     @cached_property
-    def _initializer(self) -> Initializer:
+    def _initializer(self) -> FamilyValues:
         assert self._model.generic is not None
-        return Initializer(self._model.generic)
+        return _INITIALIZER.require("model.config")(self._model.generic)
 
     @cached_property
     def _adapter(self) -> Adapter:

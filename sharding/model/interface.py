@@ -20,12 +20,12 @@ from torch.utils.checkpoint import checkpoint
 
 from sharding.accelerators import accelerator
 from sharding.model.attention_probe import AttentionProbe
-from sharding.model.balance import ExpertBalance, routers
 from sharding.model.divided_loss import divided_loss
 from sharding.model.head import Head, Objective
 from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
 from sharding.model.named_sums import collecting_sums
+from sharding.model.routers import LoadBalance, routers
 from sharding.model.row_keys import RowKeys
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
 from sharding.parallel.context import TokenShare
@@ -113,7 +113,7 @@ class StageModule(nn.Module, ABC):
     """Whether blocks keep only their input, and run again in the backward pass."""
     separator: int | None = None
     """`model.separator_id` if attention stays inside of documents."""
-    balance: ExpertBalance | None = None
+    balance: LoadBalance | None = None
     """What balances the experts of a mixture whose routers learn."""
     fp8: Fp8Products | None = None
     """What computes the products of the blocks after `use_fp8`."""

@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
-
-from sharding.generic.cache import InputCache, StageCache
 
 FIRST_CAPACITY = 64
 
@@ -69,5 +68,5 @@ class KVCache:
     def __init__(self, window: int = 0) -> None:
         self.layers: defaultdict[str, LayerCache] = defaultdict(partial(LayerCache, window))
         """The caches of the layers, by the number that a layer has in the whole model."""
-        self.stages: dict[range, StageCache | InputCache] = {}
+        self.stages: dict[range, Any] = {}
         """What the stages of transformers' modules keep instead, by their layers."""

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.extensions import Hook
 from sharding.model.block_runner import BlockRunner
 from sharding.model.blocks import Block, RMSNorm
-from sharding.model.generic_stage import GenericStage
 from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
@@ -39,6 +39,9 @@ from sharding.plan.presets import check_model
 from sharding.plan.tensor_split import check_tensor_parallel
 from sharding.plan.token_split import check_context_parallel
 from sharding.pretrained.names import is_adapter
+
+_GENERIC_STAGE: Hook[Callable[..., StageModule]] = Hook("sharding", "generic_stage", "GenericStage")
+"""Makes a stage of transformers' modules, for an architecture that the built-in decoder does not have."""
 
 
 class Stage(StageModule):
@@ -153,7 +156,8 @@ def empty_stage(
     """Return the model's kind of stage with its parameters on the meta device. It will compute on `device`."""
     dtype = getattr(torch, DTYPES[model.dtype].torch_name)
     if model.generic:
-        return GenericStage(model, spec, device, group, expert_ranks, context_ranks).to(dtype)
+        generic_stage = _GENERIC_STAGE.require("A model of transformers' own layers")
+        return generic_stage(model, spec, device, group, expert_ranks, context_ranks).to(dtype)
     with torch.device("meta"):
         return Stage(model, spec, group).to(dtype)
 

@@ -31,6 +31,8 @@ EXTENSIONS = (
     "orchestrator.trustees",
     "sharding.compression",
     "sharding.generation",
+    "sharding.generic",
+    "sharding.inspection",
 )
 COMMANDS = ("orchestrator.cli", *(f"{name}.commands" for name in EXTENSIONS if name.startswith("orchestrator.")))
 

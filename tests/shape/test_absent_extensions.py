@@ -53,6 +53,8 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "orchestrator.readers",
     "orchestrator.trustees",
     "sharding.compression",
+    "sharding.generic",
+    "sharding.inspection",
 )
 
 

@@ -27,8 +27,8 @@ from sharding.block_layers import MODEL_TYPE
 from sharding.block_source import ENTRY, LAYERS_MODULE
 from sharding.config import ModelConfig
 from sharding.custom_block.trials import BlockTrials, outputs
-from sharding.inspection.comparison import is_near
 from sharding.model.own_block import INDEX, new_block, seeded, takes_index
+from sharding.model.tolerance import is_near
 from sharding.parts import find_part
 from sharding.pretrained.stage_tensors import stored_place
 

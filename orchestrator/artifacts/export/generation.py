@@ -35,7 +35,6 @@ from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
 from sharding.config import FrozenType, ModelConfig
-from sharding.inspection.settings import pretrained_settings, with_installed_transformers
 from sharding.limits import available_memory
 from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
@@ -45,6 +44,7 @@ from sharding.plan.frozen_sizes import weight_bytes
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.adapters import Adapter, is_adapter_source
 from sharding.pretrained.files import commit_of
+from sharding.pretrained.model_settings import pretrained_settings, with_installed_transformers
 from sharding.sampling.rule import NOT_FINITE, Score, rule_for
 from sharding.sampling.scores import read_score, score_table
 from sharding.sampling.token_choice import choose_tokens, penalize

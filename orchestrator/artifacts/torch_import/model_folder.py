@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from orchestrator.artifacts.export.new_folder import check_folder, new_folder
 from orchestrator.artifacts.export.safetensors_files import Weight, write_shards
 from orchestrator.artifacts.torch_import.model_weights import main_type, model_weights
 from orchestrator.artifacts.torch_import.saved_tensors import CheckpointError, saved_tensors
-from sharding.generic.library import UnfitModelError, empty_model
+from sharding.extensions import Hook
 from sharding.pretrained.config_source import config_source
 from sharding.pretrained.hub import CONFIG, is_model_source, model_file
+from sharding.pretrained.transformers_version import UnfitModelError
 
 SHARD_BYTES = 2 * 10**9
 COPIED = (
@@ -21,6 +24,8 @@ COPIED = (
 )
 STALE = ("torch_dtype", "quantization_config")
 """These keys of a config describe the files of the model that it came with."""
+_EMPTY_MODEL: Hook[Callable[[Mapping[str, Any]], Any]] = Hook("sharding", "library", "empty_model")
+"""Builds transformers' model of a config on the meta device."""
 
 
 def import_checkpoint(checkpoint: Path, folder: Path, config: str = "", key: str | None = None) -> list[Weight]:
@@ -40,6 +45,7 @@ def import_checkpoint(checkpoint: Path, folder: Path, config: str = "", key: str
         if not Path(config, CONFIG).is_file():
             raise CheckpointError(f"The checkpoint has no {CONFIG} beside it: name one, or its model, with --model.")
     source = config_source(config, "")
+    empty_model = _EMPTY_MODEL.require("tessera import")
     try:
         model = empty_model(source.content)
     except UnfitModelError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import Tensor
 from orchestrator.artifacts.export.safetensors_files import TYPES, Floats, Weight, row_ranges
 from orchestrator.artifacts.torch_import import torchtitan_names
 from orchestrator.artifacts.torch_import.saved_tensors import CheckpointError, SavedTensor
-from sharding.inspection.tensors import saved_tensors as as_saved
+from sharding.extensions import Hook
 
 WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """What `torch.compile`, activation checkpointing and FSDP put into names, at any depth."""
@@ -24,6 +24,7 @@ TRAINING_STATE = ("optimizer", "lr_scheduler", "train_state", "dataloader", "ema
 """torchtitan keeps these beside the model's tensors, without a key for the model."""
 _LAYER = re.compile(r".*?\.\d+\.")
 Tensors = Mapping[str, SavedTensor]
+_SAVED_TENSORS: Hook[Callable[..., dict[str, Tensor]]] = Hook("sharding", "tensors", "saved_tensors")
 
 
 def model_weights(saved: Tensors, model: Any, key: str | None = None) -> list[Weight]:
@@ -36,7 +37,7 @@ def model_weights(saved: Tensors, model: Any, key: str | None = None) -> list[We
     """
     saved = {".".join(part for part in name.split(".") if part not in WRAPPERS): saved[name] for name in saved}
     in_memory = model.state_dict(keep_vars=True)
-    in_files = as_saved(model)
+    in_files = _as_saved(model)
     embedding = next(name for name, value in in_memory.items() if value is model.get_input_embeddings().weight)
     tensors = _below_key(saved, (embedding, torchtitan_names.EMBEDDING), key)
     if torchtitan_names.EMBEDDING in tensors:
@@ -121,7 +122,7 @@ def _as_in_files(tensors: Tensors, model: Any) -> dict[str, SavedTensor]:
 
     @lru_cache(maxsize=1)
     def converted(layer: str) -> dict[str, Tensor]:
-        return as_saved(model, {name: tensors[name].read() for name in layers[layer]})
+        return _as_saved(model, {name: tensors[name].read() for name in layers[layer]})
 
     def read(layer: str, name: str) -> Tensor:
         return converted(layer)[name]
@@ -129,7 +130,7 @@ def _as_in_files(tensors: Tensors, model: Any) -> dict[str, SavedTensor]:
     found = {}
     for layer, names in layers.items():
         empty = {name: torch.empty(tensors[name].shape, dtype=tensors[name].dtype, device="meta") for name in names}
-        for name, value in as_saved(model, empty).items():
+        for name, value in _as_saved(model, empty).items():
             found[name] = SavedTensor(tuple(value.shape), value.dtype, partial(read, layer, name))
     return found
 
@@ -156,3 +157,8 @@ def main_type(weights: Collection[Weight]) -> str:
 
 def _type_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
+
+
+def _as_saved(model: Any, tensors: dict[str, Tensor] | None = None) -> dict[str, Tensor]:
+    """Return these tensors of transformers' model, or all, as its files would have them."""
+    return _SAVED_TENSORS.require("tessera import")(model, tensors)

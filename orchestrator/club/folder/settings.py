@@ -30,9 +30,9 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.inference.evaluation.scheduled import check_tasks
 from orchestrator.migrations.stored_settings import completed, omitted
 from orchestrator.run.participants.run_settings import flat, may_share, shared_meaning
-from sharding.generic.version import requirement
 from sharding.local_config import TRAINING_SPLITS
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE
+from sharding.pretrained.transformers_version import requirement
 
 FIXED = (
     "model.",

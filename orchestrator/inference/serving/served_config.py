@@ -22,9 +22,9 @@ from orchestrator.config.sources import from_arguments, merged
 from orchestrator.data.config import NO_CORPUS, is_hub_name
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import INT8, CodecConfig, LayoutConfig, ModelConfig
-from sharding.inspection.settings import with_installed_transformers
 from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import CONFIG, hub_name_in
+from sharding.pretrained.model_settings import with_installed_transformers
 
 NO_TRAINING = ("serve.only=true", "checkpoint.url=", "train.on_stage_lost=wait")
 NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")

@@ -50,10 +50,10 @@ from orchestrator.run.participants.run_settings import check_free, may_share, sh
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 from sharding.extensions import Hook
-from sharding.generic.version import installed_version, requirement
 from sharding.local_config import SPLITS, Ranks, Share
 from sharding.packages import installer
 from sharding.pretrained.published import has_bitsandbytes
+from sharding.pretrained.transformers_version import installed_version, requirement
 
 INSTALL_TIMEOUT_S = 3600
 QUIET_PORTS = range(61_000, 65_536)

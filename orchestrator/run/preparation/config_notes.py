@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from actors.run_events.settings import SettingNotApplied
@@ -12,11 +12,16 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.tokenizer import Tokenizer
 from sharding.architecture import BALANCE_SWITCH, BALANCE_WEIGHTS, config_value
 from sharding.config import ModelConfig
+from sharding.extensions import Hook
 from sharding.pretrained.config_keys import IgnoredValue, misspelt_values
 from sharding.pretrained.config_source import config_source
 
 Notes = Iterator[SettingNotApplied]
 Z_LOSSES = ("z_loss_coefficient", "router_z_loss_coef")
+_NEW_CONFIG: Hook[Callable[..., dict[str, Any]]] = Hook("sharding", "new_model", "new_config")
+"""Returns the config that transformers makes of a file's content, for a vocabulary and a padding token."""
+_IGNORED_VALUES: Hook[Callable[..., list[IgnoredValue]]] = Hook("sharding", "ignored_values", "ignored_values")
+"""Returns the values of a file's content that its family in transformers does not read."""
 
 
 def unused_in_config(config: RunConfig) -> Notes:
@@ -79,8 +84,7 @@ def _is_passed_over(config: RunConfig, content: Mapping[str, Any]) -> bool:
     model = config.model
     if not (model.config and model.generic and config.checkpoint.named) or "model.config" in config.checkpoint.named:
         return False
-    from sharding.inspection.new_model import new_config
-
+    new_config = _NEW_CONFIG.require("model.config")
     try:
         now = new_config(content, model.vocab_size, model.pad_token_id)
     except ValueError:
@@ -92,8 +96,7 @@ def _ignored(model: ModelConfig, content: Mapping[str, Any]) -> list[IgnoredValu
     """Published files have many keys for other programs, so only those count there that look like a mistake."""
     if model.generic is None:
         return list(misspelt_values(content))
-    from sharding.inspection.ignored_values import ignored_values
-
+    ignored_values = _IGNORED_VALUES.require("A model of transformers' own layers")
     return [ignored for ignored in ignored_values(content) if ignored.meant or not model.is_pretrained]
 
 

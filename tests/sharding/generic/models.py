@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks.families.tiny_models import save_tiny_model
 from sharding.config import ModelConfig
 from sharding.generic.library import quietly
-from sharding.inspection.settings import pretrained_settings
+from sharding.pretrained.model_settings import pretrained_settings
 
 LAYERS = {
     "qwen3_5_moe": {"layer_types": ["linear_attention", "full_attention", "linear_attention"]},

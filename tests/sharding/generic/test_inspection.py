@@ -21,13 +21,13 @@ from orchestrator.run.joining.ticket_config import install_needed
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.pretrained_start import pinned, start_lines
 from sharding.generic.library import empty_model
-from sharding.generic.version import installed_version
-from sharding.inspection.settings import with_installed_transformers
 from sharding.model.stage import whole_model
 from sharding.packages import INSTALLER
 from sharding.plan.flops import forward_flops
 from sharding.plan.partition import partition, stage_parameters, whole_stage
 from sharding.plan.presets import layer_parameters, parameter_count
+from sharding.pretrained.model_settings import with_installed_transformers
+from sharding.pretrained.transformers_version import installed_version
 from tests.sharding.generic.models import write_model
 
 pytestmark = pytest.mark.slow

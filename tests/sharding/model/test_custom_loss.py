@@ -9,8 +9,8 @@ from torch.nn.functional import cross_entropy
 
 from sharding.columns import loss_arguments
 from sharding.config import ModelConfig
+from sharding.generic.capped_head import CappedHead
 from sharding.model.custom_loss import MicrobatchLoss
-from sharding.model.generic_stage import CappedHead
 from sharding.model.head import Head
 from sharding.parallel.group import ALONE
 from sharding.parts import PartError, known_names

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig
-from sharding.model.generic_stage import CappedHead
+from sharding.generic.capped_head import CappedHead
 from sharding.model.head import Head
 from sharding.model.loss import mean_cross_entropy
 from sharding.parallel.group import ALONE

@@ -23,10 +23,10 @@ from orchestrator.inference.evaluation.harness import HarnessModel
 from orchestrator.inference.evaluation.subjects import LocalSubject, Text
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run.preparation.pretrained_start import switch_lines
-from sharding.generic.library import UnfitModelError
 from sharding.inspection.comparison import Comparison
 from sharding.inspection.tiny_copy import tiny_copy
 from sharding.model.sampling import GREEDY
+from sharding.pretrained.transformers_version import UnfitModelError
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.generic.models import write_model
 

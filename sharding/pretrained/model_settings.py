@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from sharding.architecture import Architecture
 from sharding.config import ModelConfig
-from sharding.generic.version import MissingLibraryError, check_transformers, installed_version
+from sharding.extensions import Hook, MissingExtensionError
 from sharding.pretrained.families import OtherArchitectureError, model_config, settings_of
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.formats import quantization_settings
 from sharding.pretrained.hub import PretrainedError, explained, model_file, needs_download
 from sharding.pretrained.published import parameter_names
 from sharding.pretrained.stored import stored_tensors
+from sharding.pretrained.transformers_version import MissingLibraryError, check_transformers, installed_version
+
+# An extension describes the models that need transformers' own layers, by trials with a tiny copy.
+_INSPECT_MODEL: Hook[Callable[..., dict[str, Any]]] = Hook("sharding", "inspection", "inspect_model")
+_INSPECT_NEW_MODEL: Hook[Callable[..., dict[str, Any]]] = Hook("sharding", "new_model", "inspect_new_model")
+_CHECKED_AGAIN: Hook[Callable[[Architecture, str], Architecture]] = Hook("sharding", "inspection", "checked_again")
+_INSPECT_SUBLAYERS: Hook[Callable[[Architecture], str]] = Hook("sharding", "inspection", "inspect_sublayers")
+_SPLITS_TOKENS: Hook[Callable[[Architecture], bool]] = Hook("sharding", "context_trial", "splits_tokens")
+_SAVED_MODEL = "A model of transformers' own layers"
 
 
 def pretrained_settings(source: str, revision: str, implementation: str = "auto") -> dict[str, Any]:
@@ -27,11 +36,10 @@ def pretrained_settings(source: str, revision: str, implementation: str = "auto"
                 return settings_of(config)
         quantization = quantization_settings(config)
         check_transformers()
-        from sharding.inspection.inspection import inspect_model
-
+        inspect_model = _INSPECT_MODEL.require(f"The model {source}")
         names = parameter_names(_tensor_names(source, revision))
         return inspect_model(config, names) | quantization
-    except (PretrainedError, MissingLibraryError) as error:
+    except (PretrainedError, MissingLibraryError, MissingExtensionError) as error:
         raise PretrainedError(str(error)) from None
     except ValueError as error:
         raise PretrainedError(f"The model {source} cannot be used: {error}.") from None
@@ -40,8 +48,7 @@ def pretrained_settings(source: str, revision: str, implementation: str = "auto"
 def new_model_settings(source: str, content: Mapping[str, Any], vocab_size: int, pad_token_id: int) -> dict[str, Any]:
     """Return the values of `ModelConfig` for a new model; see `new_config`. Raises ValueError."""
     check_transformers()
-    from sharding.inspection.new_model import inspect_new_model
-
+    inspect_new_model = _INSPECT_NEW_MODEL.require(f"The model {source}")
     try:
         return inspect_new_model(content, vocab_size, pad_token_id)
     except ValueError as error:
@@ -56,9 +63,7 @@ def with_installed_transformers(model: ModelConfig) -> ModelConfig:
     if model.generic is None or model.transformers_version == installed_version():
         return model
     check_transformers()
-    from sharding.inspection.inspection import checked_again
-
-    checked = checked_again(model.generic, model.transformers_version)
+    checked = _CHECKED_AGAIN.require(_SAVED_MODEL)(model.generic, model.transformers_version)
     model = replace(model, sublayers=sublayers_setting(checked), splits_tokens=splits_tokens_setting(checked))
     return replace(model, architecture=checked.text(), transformers_version=installed_version())
 
@@ -66,17 +71,13 @@ def with_installed_transformers(model: ModelConfig) -> ModelConfig:
 def sublayers_setting(architecture: Architecture) -> str:
     """Return `model.sublayers` for a model that was described without it. Raises ValueError."""
     check_transformers()
-    from sharding.inspection.inspection import inspect_sublayers
-
-    return inspect_sublayers(architecture)
+    return _INSPECT_SUBLAYERS.require(_SAVED_MODEL)(architecture)
 
 
 def splits_tokens_setting(architecture: Architecture) -> bool:
     """Return `model.splits_tokens` for a model that was described without it. Raises ValueError."""
     check_transformers()
-    from sharding.inspection.context_trial import splits_tokens
-
-    return splits_tokens(architecture)
+    return _SPLITS_TOKENS.require(_SAVED_MODEL)(architecture)
 
 
 def _tensor_names(source: str, revision: str) -> Collection[str]:

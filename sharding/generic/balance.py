@@ -16,7 +16,6 @@ Legend: N tokens, E experts, K experts of each token, L the stage's layers with 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -27,23 +26,14 @@ from torch import Tensor, nn
 
 from sharding.architecture import EXACT_TERMS
 from sharding.config import ModelConfig
-from sharding.generic.library import UnfitModelError
 from sharding.model.named_sums import PassSums, collecting_sums
+from sharding.model.routers import routers
 from sharding.plan.named_sums import BALANCE_LOSS, LoadSigns, signs_of
+from sharding.pretrained.transformers_version import UnfitModelError
 from sharding.pretrained.weights import held_value
 
-ROUTER_CLASS = re.compile(r"(Router|TopKGating|Mo[eE]Gate)$")
 GIVES_PROBABILITIES = ("Gemma4TextRouter",)
 """The routers that return the softmax in the place of their logits."""
-
-
-def routers(layer: nn.Module) -> Iterator[str]:
-    """Yield the paths of the modules that choose a layer's experts, each before those inside of it."""
-    for name, module in layer.named_modules():
-        parent, _, own = name.rpartition(".")
-        is_beside_experts = hasattr(layer.get_submodule(parent), "experts")
-        if ROUTER_CLASS.search(type(module).__name__) or (is_beside_experts and own.startswith(("gate", "router"))):
-            yield name
 
 
 def _watched(layer: nn.Module) -> Iterator[tuple[nn.Module, int]]:

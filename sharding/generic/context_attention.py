@@ -23,11 +23,12 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from sharding.accelerators import accelerator
-from sharding.generic.library import UnfitModelError, library
+from sharding.generic.library import library
 from sharding.model.documents import flash_documents
 from sharding.packed_rows import TextLengths
 from sharding.parallel.context import TokenShare
 from sharding.parallel.own_heads import own_heads
+from sharding.pretrained.transformers_version import UnfitModelError
 
 FEWEST_QUERIES = 256
 """The least size of a block of queries. Smaller blocks would take more calls, and larger ones compute more that the

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 import torch
 
-from sharding.model import generic_norms as norms
+from sharding.generic import norms
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""Which version of transformers a machine needs. Imports neither torch nor transformers."""
+"""Which version of transformers a machine needs, and its models' errors. Imports neither torch nor transformers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ OLDEST = (5, 27)
 
 class MissingLibraryError(ValueError):
     """This machine has no fit version of transformers. The message says what to install."""
+
+
+class UnfitModelError(ValueError):
+    """A model cannot be computed in stages. The message is the reason, as the second half of a sentence."""
 
 
 def _is_recent(version: str) -> bool:
