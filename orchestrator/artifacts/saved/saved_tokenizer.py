@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterator
 from dataclasses import replace
 
 from checkpoint.format.errors import CheckpointError, StoreError
@@ -14,12 +13,10 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.stored.shards import find_shards
-from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer, sentencepiece_file
-from orchestrator.data.tokens.tokenised import chosen_tokenizer, named_tokenizer
+from orchestrator.data.tokens.chat_template import template_source
+from orchestrator.data.tokens.model_tokenizer import read_tokenizer, sentencepiece_file
+from orchestrator.data.tokens.tokenised import named_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
-from sharding.config import ModelConfig
 
 FILE = DEFINITION_FILE
 MAX_BYTES = 1 << 30
@@ -44,7 +41,7 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
         fingerprint = tokens.fingerprint
         has_conversations = tokens.description.conversations is not None
     if has_conversations or resumes_a_chat_model(config, tokenizer):
-        store.put(_template_file(fingerprint), ChatTokenizer(tokenizer).template.source.encode())
+        store.put(_template_file(fingerprint), template_source(tokenizer.as_subwords()).encode())
     elif borrows_template(config, tokenizer):
         store.put(_borrowed_file(fingerprint), b"The model has never seen its tokenizer's chat template.\n")
     if isinstance(tokenizer, ByteTokenizer):
@@ -52,9 +49,9 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     wanted = {FILE: tokenizer.dump().encode()}
     if tokenizer.settings:
         wanted[SETTINGS_FILE] = json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True).encode()
-    found = _files(store, 0)
+    found = stored_files(store, 0)
     if found and found != wanted:
-        number = next(number for number in itertools.count(1) if not _files(store, number))
+        number = next(number for number in itertools.count(1) if not stored_files(store, number))
         for name, content in found.items():
             store.put(_numbered(name, number), content)
         store.delete(found.keys() - wanted.keys())
@@ -83,13 +80,6 @@ def had_conversations(store: Store, data: DataConfig) -> bool:
     return data.fingerprint.isalnum() and store.exists(_template_file(data.fingerprint))
 
 
-def is_chat_model(store: Store, model: ModelConfig, data: DataConfig, tokenizer: ChatTokenizer) -> bool:
-    """Whether the model of a checkpoint with these sections has learned a chat template. Raises StoreError."""
-    if had_conversations(store, data):
-        return True
-    return tokenizer.has_own_template and model.is_pretrained and not _has_borrowed(store, data)
-
-
 def resumes_a_chat_model(config: RunConfig, tokenizer: Tokenizer) -> bool:
     """Whether a model has learned the template of another one's tokenizer in an earlier run. Raises StoreError."""
     if config.checkpoint.resumed is None or not tokenizer.settings.get("chat_template"):
@@ -107,7 +97,7 @@ def borrows_template(config: RunConfig, tokenizer: Tokenizer) -> bool:
     if not _has_other_tokenizer(config) or config.data.chat_template or not tokenizer.settings.get("chat_template"):
         return False
     if config.checkpoint.resumed is not None:
-        return _has_borrowed(*_resumed_data(config))
+        return has_borrowed(*_resumed_data(config))
     try:
         return not read_tokenizer(config.model.pretrained, config.model.revision).templates
     except DataError:  # the weights came without a tokenizer, so the given one is theirs
@@ -137,7 +127,8 @@ def _resumed_data(config: RunConfig) -> tuple[Store, DataConfig]:
     return store, replace(config.data, fingerprint=fingerprint)
 
 
-def _has_borrowed(store: Store, data: DataConfig) -> bool:
+def has_borrowed(store: Store, data: DataConfig) -> bool:
+    """Whether the run with this section in its checkpoint has noted `borrows_template`. Raises StoreError."""
     return data.fingerprint.isalnum() and store.exists(_borrowed_file(data.fingerprint))
 
 
@@ -149,41 +140,7 @@ def _template_file(fingerprint: str) -> str:
     return f"conversations-{fingerprint}.jinja"
 
 
-def load_tokenizer(store: Store, data: DataConfig) -> ChatTokenizer:
-    """Return the tokenizer of the checkpoints in a store, with special tokens and chat template.
-
-    `data` is the section of the checkpoint's config; its tokenizer and its sources are used.
-    Only if the store lacks the tokenizer, it is read from where the run got it. Raises StoreError, DataError.
-    """
-    for tokenizer in _candidates(store, data):
-        if data.tokenizer_hash in ("", tokenizer.fingerprint):
-            return ChatTokenizer(tokenizer)
-    raise DataError(
-        f"the checkpoints' folder has no {FILE} of their run (data.tokenizer={data.tokenizer}); copy it there from the "
-        "checkpoints of a site that had the corpus."
-    )
-
-
-def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
-    """Yield the tokenizers that may be the run's: the store's present one, its earlier ones, that of the source."""
-    if data.tokenizer == "bytes":  # also the setting of a run whose shards have their own
-        yield ByteTokenizer()
-    earlier = list(itertools.takewhile(bool, (_files(store, number) for number in itertools.count(1))))
-    for files in (_files(store, 0), *reversed(earlier)):
-        try:
-            yield model_tokenizer(data.tokenizer, files.get).as_run_has_it(data.tokenizer_hash).parse()
-        except DataError:
-            continue  # the folder may have had any file of that name
-    if data.tokenizer in ("bytes", "bpe"):
-        yield from (shards.tokenizer for one, _ in data.sources() if (shards := find_shards(one.source)) is not None)
-    else:
-        try:
-            yield chosen_tokenizer(data).parse()
-        except DataError as error:
-            raise DataError(f"the checkpoints' folder has no {FILE} of their run, and {error}") from error
-
-
-def _files(store: Store, number: int) -> dict[str, bytes]:
+def stored_files(store: Store, number: int) -> dict[str, bytes]:
     """Return name -> content of the tokenizer with this number; 0 is the present one."""
     paths = {name: _numbered(name, number) for name in (FILE, SETTINGS_FILE)}
     return {name: store.read(path, 0, MAX_BYTES) for name, path in paths.items() if store.exists(path)}

@@ -15,6 +15,7 @@ import jinja2.runtime
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.tokenizer import TOOL_TEMPLATE, SubwordTokenizer
 
 Message = Mapping[str, Any]
 """A message of a chat. It has `role` and `content`, and may have more, such as `tool_calls`."""
@@ -22,6 +23,16 @@ Message = Mapping[str, Any]
 TODAY = datetime.datetime(2024, 7, 26)
 """The date for templates that write one. The real one would give other tokens at each site and on each day. This is
 the one that Llama 3's templates write when they get none."""
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}"
+    "{{ message.role | capitalize }}{{ ':\\n' }}"
+    "{% if message.role == 'assistant' %}"
+    "{% generation %}{{ message.content }}{{ eos_token or '\\n' }}{% endgeneration %}"
+    "{% else %}{{ message.content }}{% endif %}{{ '\\n' }}"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}{{ 'Assistant:\\n' }}{% endif %}"
+)
+"""The chat template for tokenizers that have none. It needs no token but the one that ends a text."""
 _AROUND_GENERATION = "tessera_around_generation"
 
 
@@ -86,6 +97,17 @@ class ChatTemplate:
         except Exception as error:  # an expression of a template can raise anything
             reason = " ".join(str(error).split()).rstrip(".") or type(error).__name__
             raise TemplateError(f"the chat template refuses the conversation ({reason})") from error
+
+
+def template_source(tokenizer: SubwordTokenizer) -> str:
+    """Return the text of a tokenizer's own template, or else of the plain one."""
+    beginning = "" if tokenizer.beginning is None else "{{ bos_token }}"
+    return str(tokenizer.settings.get("chat_template") or beginning + PLAIN_TEMPLATE)
+
+
+def template_of(tokenizer: SubwordTokenizer, special_tokens: Mapping[str, str]) -> ChatTemplate:
+    """Return the template of `template_source`, with these variables. Raises TemplateError when it is invalid."""
+    return ChatTemplate(template_source(tokenizer), special_tokens, tokenizer.settings.get(TOOL_TEMPLATE, ""))
 
 
 class _Generation(jinja2.ext.Extension):

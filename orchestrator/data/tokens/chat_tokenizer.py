@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any
 
 from orchestrator.data.errors import DataError
-from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
+from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError, template_of, template_source
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
     DOCUMENT_START,
@@ -23,16 +23,6 @@ from orchestrator.data.tokens.tokenizer import (
 )
 from sharding.config import ModelConfig
 
-PLAIN_TEMPLATE = (
-    "{% for message in messages %}"
-    "{{ message.role | capitalize }}{{ ':\\n' }}"
-    "{% if message.role == 'assistant' %}"
-    "{% generation %}{{ message.content }}{{ eos_token or '\\n' }}{% endgeneration %}"
-    "{% else %}{{ message.content }}{% endif %}{{ '\\n' }}"
-    "{% endfor %}"
-    "{% if add_generation_prompt %}{{ 'Assistant:\\n' }}{% endif %}"
-)
-"""The chat template for tokenizers that have none. It needs no token but the one that ends a text."""
 _PROBE = ({"role": "user", "content": "QUESTION"}, {"role": "assistant", "content": "ANSWER"})
 
 
@@ -114,12 +104,7 @@ class ChatTokenizer:
     @cached_property
     def template(self) -> ChatTemplate:
         """The model's template, or the plain one. Raises DataError when it is invalid."""
-        return ChatTemplate(self._template_source, self.special_tokens, self._subwords.settings.get(TOOL_TEMPLATE, ""))
-
-    @property
-    def _template_source(self) -> str:
-        beginning = "" if self._subwords.beginning is None else "{{ bos_token }}"
-        return str(self._subwords.settings.get("chat_template") or beginning + PLAIN_TEMPLATE)
+        return template_of(self._subwords, self.special_tokens)
 
     def encode(self, text: str) -> list[int]:
         """Return the ids of a text to continue, after those of `opening` that it does not name itself."""
@@ -214,7 +199,7 @@ class ChatTokenizer:
             # A model's own class may replace parts of tokenizer.json. This one takes it as it is.
             "tokenizer_class": "PreTrainedTokenizerFast",
             "model_input_names": ["input_ids", "attention_mask"],
-            "chat_template": self._template_source,
+            "chat_template": template_source(self._subwords),
             "added_tokens_decoder": {
                 one.pop("id"): one for one in json.loads(self._subwords.dump()).get("added_tokens") or ()
             },
@@ -223,6 +208,6 @@ class ChatTokenizer:
         if for_tools := settings.pop(TOOL_TEMPLATE, ""):
             further["tool_use"] = for_tools
         if further:
-            named = {"default": self._template_source, **further}
+            named = {"default": template_source(self._subwords), **further}
             settings["chat_template"] = [{"name": name, "template": one} for name, one in named.items()]
         return {DEFINITION_FILE: self._subwords.dump(), SETTINGS_FILE: json.dumps(settings, indent=2) + "\n"}

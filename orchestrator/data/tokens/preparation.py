@@ -22,8 +22,7 @@ from orchestrator.data.formats.reading import END_OF_TEXT
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 from orchestrator.data.rows.documents import MAX_CONVERSATION_BYTES, Conversation, Document, TextRow, TokenRow, new_turn
-from orchestrator.data.tokens.chat_template import TemplateError
-from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.chat_template import TemplateError, template_of
 from orchestrator.data.tokens.id_writing import text_of
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
@@ -118,7 +117,7 @@ def _opening(tokenizer: SubwordTokenizer) -> re.Pattern[str]:
     leads = []
     if tokenizer.settings.get("chat_template"):
         with suppress(TemplateError):
-            template = ChatTokenizer(tokenizer).template
+            template = template_of(tokenizer, tokenizer.special_tokens)
             for roles in (["user"], ["system", "user"]):
                 text = template.render([new_turn(role, "\0") for role in roles]).lstrip().removeprefix(first).lstrip()
                 marks |= {found[0]} if (found := _MARKUP.match(text)) else set()

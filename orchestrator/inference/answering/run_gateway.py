@@ -24,12 +24,8 @@ from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.base_model import GENERATION_CONFIG, base_file, base_name, end_ids
-from orchestrator.artifacts.saved.saved_tokenizer import (
-    borrows_template,
-    is_chat_model,
-    load_tokenizer,
-    resumes_a_chat_model,
-)
+from orchestrator.artifacts.saved.loaded_tokenizer import is_chat_model, load_tokenizer
+from orchestrator.artifacts.saved.saved_tokenizer import borrows_template, resumes_a_chat_model
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.errors import DataError

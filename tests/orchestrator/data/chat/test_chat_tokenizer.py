@@ -10,7 +10,8 @@ import huggingface_hub
 import pytest
 
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.saved_tokenizer import advice, load_tokenizer, save_tokenizer
+from orchestrator.artifacts.saved.loaded_tokenizer import load_tokenizer
+from orchestrator.artifacts.saved.saved_tokenizer import advice, save_tokenizer
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig

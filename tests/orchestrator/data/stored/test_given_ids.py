@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.saved_tokenizer import load_tokenizer, save_tokenizer
+from orchestrator.artifacts.saved.loaded_tokenizer import load_tokenizer
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.data_summary import data_lines

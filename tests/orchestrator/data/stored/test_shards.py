@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.saved_tokenizer import load_tokenizer, save_tokenizer
+from orchestrator.artifacts.saved.loaded_tokenizer import load_tokenizer
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.data.errors import DataError
