@@ -56,4 +56,5 @@ HOOK_MODULES = (
     "orchestrator.club.driver_hooks",
     "orchestrator.club.operate.hooks",
     "orchestrator.club.telemetry_hooks",
+    "orchestrator.club.versions.shared_tokens",
 )

@@ -186,6 +186,11 @@ class DataConfig(CorpusFacts, DataSettings):
         found = [dataclasses.replace(shipped, source=name) for name in self.ordinary]
         return [*found, dataclasses.replace(plain, source=self.replay)] if self.replay else found
 
+    def all_sources(self) -> list[DataConfig]:
+        """Return the settings of each source, of `lesson_sources`, and last of `validation`."""
+        validation = [dataclasses.replace(self, source=self.validation, mix=[])] if self.validation else []
+        return [*(source for source, _ in self.sources()), *self.lesson_sources(), *validation]
+
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""
         if not self.mix or self.source == NO_CORPUS:

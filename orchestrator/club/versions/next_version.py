@@ -41,8 +41,8 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
 from orchestrator.run.preparation.left_out import with_left_out
+from orchestrator.run.preparation.replaced_settings import dropped_from_lesson
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.run.preparation.unused_settings import dropped_from_lesson
 from sharding.config import OptimizerConfig
 
 OF_ONE_VERSION = (

@@ -10,8 +10,8 @@ from pathlib import Path
 from checkpoint.storage.bundles import Bundle, size_of
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.notice import Notice
+from orchestrator.club.versions.shared_tokens import shared_files
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.stored.shared_tokens import shared_files
 
 SHARED = "shared.tokens"
 """In a member's folder. It has a folder with the files of the newest version's bundle."""

@@ -29,7 +29,6 @@ from orchestrator.data.digest import digest
 from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.samples.source import OpenTokens, describe
 from orchestrator.data.stored.kept_tokens import ValidationSet, keep_ids
-from orchestrator.data.stored.shared_tokens import all_sources
 from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.run.preparation.left_out import with_left_out
 from sharding.columns import Column, columns_of, places
@@ -104,7 +103,7 @@ def keep_data(config: RunConfig, folder: Path, kept: Path) -> RunConfig:
     Raises OSError, DataError.
     """
     data = config.data
-    for source, corpus in zip(all_sources(data), OpenTokens(data, config.train).corpora(lambda: None), strict=True):
+    for source, corpus in zip(data.all_sources(), OpenTokens(data, config.train).corpora(lambda: None), strict=True):
         if isinstance(corpus, Tokenised):
             keep_ids(corpus, source, kept)
     data = replace(data, kept_tokens=str(kept))

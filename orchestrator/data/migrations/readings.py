@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
@@ -14,7 +14,6 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import lesson_fingerprint
 from orchestrator.data.stored.opening import gets_added_ends
 from orchestrator.data.stored.shards import find_shards
-from orchestrator.data.stored.shared_tokens import all_sources
 from sharding.train_config import TrainConfig
 
 
@@ -47,11 +46,27 @@ def as_read_earlier[T: _Tokens](
     return None
 
 
+class EarlierReading(NamedTuple):
+    """The arguments of `OpenTokens.read_as`."""
+
+    data: DataConfig
+    adds_ends: bool
+
+
+def earlier_reading(data: DataConfig) -> EarlierReading | None:
+    """Return how an earlier release has read a single source, as `as_read_earlier` describes; None if as today."""
+    if gets_added_ends(data):
+        return EarlierReading(data, adds_ends=False)
+    if was_joined(data):
+        return EarlierReading(replace(data, join_rows=True), adds_ends=True)
+    return None
+
+
 def was_joined(data: DataConfig) -> bool:
     """Whether `data.packing` keeps rows apart that release 0.13.0 may have joined: the ids of a saved dataset."""
     if not data.packing or data.join_rows is not None:
         return False
-    for source in all_sources(data):
+    for source in data.all_sources():
         with suppress(DataError):  # opening the source says what is wrong with it
             corpus = find_shards(source.source) or open_corpus(source)
             if isinstance(corpus, SavedDataset) and corpus.has_ids:

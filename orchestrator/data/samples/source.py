@@ -24,7 +24,7 @@ from orchestrator.data.fingerprint import (
 )
 from orchestrator.data.lessons.plan import MAKE_LESSON
 from orchestrator.data.lessons.rows import fitted, rows_of
-from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint, was_joined
+from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint, earlier_reading
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 from orchestrator.data.samples.conversations import (
@@ -41,9 +41,8 @@ from orchestrator.data.samples.shard_split import ShardSplit, find_split, split_
 from orchestrator.data.samples.steered import SteeredTokens
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.kept_tokens import VALIDATION, ValidationSet, find_kept
-from orchestrator.data.stored.opening import CorpusIds, gets_added_ends, leaving_out_copies, open_ids
+from orchestrator.data.stored.opening import CorpusIds, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import Shards, find_shards
-from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.stored.source_digest import open_signed
 from orchestrator.data.tokens.column_store import ColumnTypes, common_columns
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
@@ -53,6 +52,10 @@ from sharding.plan.steering import Steering
 from sharding.train_config import TrainConfig
 
 _OPEN_LIVE_ROWS: Hook[Callable[[str, int, float], TokenSourceOpener]] = Hook("actors", "live_rows", "OpenLiveRows")
+_OPEN_SHARED_TOKENS: Hook[Callable[[Path, TrainConfig, FirstSample, str], TokenSourceOpener]] = Hook(
+    "orchestrator", "versions.shared_tokens", "OpenSharedTokens"
+)
+"""Opens the tokens that other participants send to a site without a corpus."""
 _OPEN_PAIRS: Hook[Callable[[CorpusIds, DataConfig, TrainConfig, FirstSample], CorpusTokens]] = Hook(
     "orchestrator", "pair_tokens", "open_pairs"
 )
@@ -126,10 +129,9 @@ class OpenTokens:
         if covers_blocks(signed := entry.get("fingerprint", "")):
             open_signed(data, signed)  # before anything else at that address is downloaded
         tokens = self._one(data, FirstSample(), on_build)
-        if signed and signed != tokens.corpus.record.fingerprint and gets_added_ends(data):
-            return replace(self, adds_ends=False)._one(data, FirstSample(), on_build)
-        if signed and signed != tokens.corpus.record.fingerprint and was_joined(data):
-            return self._one(replace(data, join_rows=True), FirstSample(), on_build)
+        if signed and signed != tokens.corpus.record.fingerprint and (earlier := earlier_reading(data)):
+            opener = replace(self, adds_ends=self.adds_ends and earlier.adds_ends)
+            return opener._one(earlier.data, FirstSample(), on_build)
         for wanted, found in zip(columns_of(self.train), map(Column.parse, tokens.corpus.record.columns), strict=False):
             if found not in (wanted, replace(wanted, is_integer=True)):
                 raise DataError(f"data.mix: '{data.source}' has the column {found}, but the run has {wanted}.")
@@ -351,25 +353,10 @@ def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> T
         return open_rows(data.fingerprint, train.microbatch_size, data.round_timeout_s)
     if data.source != NO_CORPUS:
         return OpenTokens(data, train, begin)
-    return OpenSharedTokens(Path(data.kept_tokens), train, begin, data.fingerprint) if data.kept_tokens else _no_tokens
-
-
-@dataclass(frozen=True)
-class OpenSharedTokens:
-    """Implements `TokenSourceOpener` for a member of a club, to whom the others send the tokens."""
-
-    folder: Path
-    train: TrainConfig
-    begin: FirstSample
-    fingerprint: str = ""
-    may_arrive: bool = True
-
-    def __call__(self) -> CorpusTokens | MixedTokens | None:
-        """Open them; return None until they are here. Raises DataError."""
-        data = shared_data(self.folder)
-        return (
-            None if data is None else OpenTokens(replace(data, fingerprint=self.fingerprint), self.train, self.begin)()
-        )
+    if not data.kept_tokens:
+        return _no_tokens
+    open_shared = _OPEN_SHARED_TOKENS.require("data.kept_tokens without a source")
+    return open_shared(Path(data.kept_tokens), train, begin, data.fingerprint)
 
 
 def _no_tokens() -> None:

@@ -1,7 +1,7 @@
 """Tokenises a corpus into shards at a URL, as tasks that this process or a cluster runs.
 
 Where a shard begins depends on the tokens of all text before it. So tasks first encode the corpus into working files
-(`segments.py`), and then find its equal documents (`repeat_shuffle.py`).
+(`segments.py`, `id_ranges.py`), and then find its equal documents (`repeat_shuffle.py`).
 The lengths of all segments are known by then, so the last tasks each cut one shard with exactly the ids that one
 process would put there. The driver sees only counts and hashes, a few hundred bytes for each 32 MB of text. No file
 depends on who runs the tasks.
@@ -36,22 +36,19 @@ from orchestrator.data.notes import Notes
 from orchestrator.data.rows.documents import Conversation, Document
 from orchestrator.data.stored.bin_ids import open_files
 from orchestrator.data.stored.given_ids import tokenizer_of_ids
+from orchestrator.data.stored.id_ranges import IdRange, copy_range, id_ranges, range_hash
 from orchestrator.data.stored.place import Place
 from orchestrator.data.stored.repeat_shuffle import RunRepeats, list_repeats, match_bucket, runs_of, sort_run
 from orchestrator.data.stored.segments import (
     JOB,
     Encoding,
-    IdRange,
     JobRecord,
     Lane,
     Segment,
     content_hashes,
-    copy_range,
     encode_lane,
-    id_ranges,
     merged_notes,
     not_shared,
-    range_hash,
 )
 from orchestrator.data.stored.shard_format import (
     GIVEN_IDS,

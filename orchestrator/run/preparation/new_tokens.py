@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
 from dataclasses import replace
-
-import numpy as np
 
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.tokens.id_store import TokenSequence
 from orchestrator.data.tokens.tokenised import named_tokenizer
-from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
+from orchestrator.run.preparation.added_tokens import added_tokens, occurring
 from sharding.config import ModelConfig
 from sharding.plan.presets import table_width
 from sharding.pretrained.model_tensors import ModelTensors
@@ -19,12 +15,6 @@ from sharding.pretrained.new_tokens import untrained_rows
 from sharding.pretrained.stage_tensors import required_tensor, table_names
 
 MAX_NAMED = 5
-
-AT_ONCE = 1 << 22
-
-# The tokens at the beginning of a corpus that are searched: in the cache, and where reading may take requests.
-SEARCHED = 1 << 28
-SEARCHED_IN_STORE = 1 << 20
 
 
 def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
@@ -74,23 +64,3 @@ def _untrained(model: ModelConfig, counted: set[int], names: dict[int, str]) -> 
 def _named(tokens: list[int], names: dict[int, str]) -> str:
     more = f" and {len(tokens) - MAX_NAMED:,} more" if len(tokens) > MAX_NAMED else ""
     return ", ".join(repr(names[token][:40]) for token in tokens[:MAX_NAMED]) + more
-
-
-# The tokens that were added to a tokenizer's learned vocabulary, and which of them a corpus has.
-
-
-def added_tokens(tokenizer: Tokenizer) -> dict[int, str]:
-    """Return the text of each special or otherwise added token, by its id."""
-    return tokenizer.added if isinstance(tokenizer, SubwordTokenizer) else {}
-
-
-def occurring(corpora: Iterable[TokenSequence], tokens: Collection[int]) -> tuple[set[int], set[int]]:
-    """Return which of `tokens` count in a loss somewhere, and which are only given somewhere."""
-    wanted = np.array([*tokens, *(~one for one in tokens)])
-    found = set[int]()
-    for ids in corpora if tokens else ():
-        end = min(len(ids), SEARCHED if isinstance(ids, np.ndarray) else SEARCHED_IN_STORE)
-        for start in range(0, end, AT_ONCE):
-            some = np.asarray(ids[start : min(end, start + AT_ONCE)], np.int32)
-            found.update(np.unique(some[np.isin(some, wanted)]).tolist())
-    return {one for one in found if one >= 0}, {~one for one in found if one < 0}

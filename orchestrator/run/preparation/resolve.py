@@ -64,6 +64,7 @@ from orchestrator.run.preparation.left_out import has_its_fingerprint, with_left
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.other_columns import with_same_samples
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
+from orchestrator.run.preparation.replaced_settings import replaced_settings, unused_with_data
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
 from orchestrator.run.preparation.start_notes import (
     export_lines,
@@ -71,7 +72,7 @@ from orchestrator.run.preparation.start_notes import (
     round_notes,
     settings_that_methods_ignore,
 )
-from orchestrator.run.preparation.unused_settings import is_of_run, replaced_settings, unused_settings, unused_with_data
+from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from orchestrator.telemetry.tracker_checks import check_trackers

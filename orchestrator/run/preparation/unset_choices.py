@@ -31,7 +31,7 @@ def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[
     """
     stored = _resumed_settings(config)
     if stored:
-        # A command that is repeated shows by itself whether it limits the share. Earlier releases have not stored that.
+        # A command that is repeated shows by itself whether it limits the share, and a checkpoint need not say so.
         unset = [key for key in config.checkpoint.unset if key in (MODEL_SHARE, *stored["checkpoint.unset"])]
         config = replace(config, checkpoint=replace(config.checkpoint, unset=unset))
     keeps_types = bool(stored) and config.site.starts_all  # among several sites, the checkpoint may be another's

@@ -18,6 +18,7 @@ from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.club.folder.stored_state import StoredState, mark_damaged
 from orchestrator.club.folder.version_results import checkpoint_of, host_standing
 from orchestrator.club.formats.versions import Phase, Version, VersionState
+from orchestrator.club.versions.shared_tokens import shared_data, shared_files
 from orchestrator.club.versions.version_data import (
     empty_data_folder,
     keep_data,
@@ -28,7 +29,6 @@ from orchestrator.club.versions.version_data import (
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.stored.shared_tokens import shared_data, shared_files
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.trustees.stored_runs import StoredRuns

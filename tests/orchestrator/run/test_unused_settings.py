@@ -15,8 +15,9 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.config_hooks import unused_in_serving
 from orchestrator.run.preparation.data_sizes import with_possible_objective
+from orchestrator.run.preparation.replaced_settings import replaced_settings
 from orchestrator.run.preparation.resolve import founding_notes, resolve_config
-from orchestrator.run.preparation.unused_settings import replaced_settings, unused_by_command, unused_settings
+from orchestrator.run.preparation.unused_settings import unused_by_command, unused_settings
 from sharding.block_layers import BlockKind, BlockLayers
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.config.resolved import load_resolved

@@ -1,6 +1,6 @@
 """A training run's token ids in the form in which a club's members get them: without any name of the host's machine.
 
-They are the files of `kept_tokens.py` for sources with made-up names, and `tokens.json`, which says how to mix them.
+They are the files of `data.kept_tokens` for sources with made-up names, and `tokens.json`, which says how to mix them.
 """
 
 from __future__ import annotations
@@ -12,9 +12,13 @@ from pydantic import TypeAdapter
 
 from orchestrator.data.config import DataConfig, MixedSource
 from orchestrator.data.errors import DataError
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.kept_tokens import VALIDATION, find_kept, kept_name
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.tokenised import key_without_copies
+from sharding.train_config import TrainConfig
 
 FILE = "tokens.json"
 
@@ -49,12 +53,6 @@ class _Mix:
 _MIX = TypeAdapter(_Mix)
 
 
-def all_sources(data: DataConfig) -> list[DataConfig]:
-    """Return the settings of each source as if it were the only one, in the order of `OpenTokens.corpora`."""
-    validation = [replace(data, source=data.validation, mix=[])] if data.validation else []
-    return [*(one for one, _ in data.sources()), *data.lesson_sources(), *validation]
-
-
 def shared_files(data: DataConfig) -> dict[str, Path | bytes]:
     """Return by their names the files for the members. There are none unless all sources have kept ids."""
     folder = Path(data.kept_tokens)
@@ -71,7 +69,7 @@ def shared_files(data: DataConfig) -> dict[str, Path | bytes]:
     unused = set() if mix.earlier_holdout else {"earlier_holdout"}  # a stored version has the hash of this file
     unused |= {"shuffle"} if mix.shuffle else set()
     files: dict[str, Path | bytes] = {FILE: _MIX.dump_json(mix, exclude=unused)}
-    for own, shared in zip(all_sources(data), all_sources(mix.data(folder)), strict=True):
+    for own, shared in zip(data.all_sources(), mix.data(folder).all_sources(), strict=True):
         if not id_store.paths(folder, kept_name(own))[0].exists():
             return {}
         names = kept_name(own), kept_name(shared)
@@ -90,6 +88,24 @@ def shared_data(folder: Path) -> DataConfig | None:
     except OSError, ValueError:
         raise DataError(f"{folder / FILE} is damaged. Delete its folder, which is then written again.") from None
     # Otherwise the name of a source would be looked up on this machine.
-    if not data.mix or any(find_kept(one) is None for one in all_sources(data)):
+    if not data.mix or any(find_kept(one) is None for one in data.all_sources()):
         raise DataError(f"{folder} lacks tokens. Delete it, and it is written again.")
     return data
+
+
+@dataclass(frozen=True)
+class OpenSharedTokens:
+    """Implements `TokenSourceOpener` for a member of a club, to whom the others send the tokens."""
+
+    folder: Path
+    train: TrainConfig
+    begin: FirstSample
+    fingerprint: str = ""
+    may_arrive: bool = True
+
+    def __call__(self) -> CorpusTokens | MixedTokens | None:
+        """Open them; return None until they are here. Raises DataError."""
+        data = shared_data(self.folder)
+        return (
+            None if data is None else OpenTokens(replace(data, fingerprint=self.fingerprint), self.train, self.begin)()
+        )
