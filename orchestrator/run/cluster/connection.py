@@ -1,4 +1,8 @@
-"""Connects this process to a running Ray cluster, or says in one sentence why it cannot."""
+"""Connects this process to a running Ray cluster, or says in one sentence why it cannot.
+
+The driver calls `connect_driver` before it starts participants, and `disconnect` at its end. `ray.init` retries a wrong
+address for minutes, so `connect_to_ray` first checks that a cluster answers there and that this machine is a node.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def connect_with_project(address: str, source: str, *, is_own: bool = False) -> 
 
 
 def disconnect() -> None:
-    """Leave the Ray cluster. If its head has ended, that would take a minute which a scheduler does not grant."""
+    """Leave the Ray cluster. Skip that if its head has ended, since it takes a minute that no scheduler grants."""
     restore_working_folder()  # the nodes may have unpacked a job's folder meanwhile
     if is_cluster_gone():
         atexit.unregister(ray.shutdown)
@@ -118,7 +122,8 @@ def _latest_address() -> str:
     for folder in (os.environ.get("RAY_TMPDIR"), os.environ.get("TMPDIR"), "/tmp"):
         with contextlib.suppress(OSError, UnicodeDecodeError):  # it may belong to another user
             file = Path(folder or "/tmp", "ray", "ray_current_cluster")
-            address, owner = file.read_text().strip(), file.stat().st_uid
+            address = file.read_text().strip()
+            owner = file.stat().st_uid
             if owner not in (os.getuid(), 0):
                 raise ClusterUnreachableError(
                     f"Another user of this machine has started the last Ray cluster on it. If you trust it, set "

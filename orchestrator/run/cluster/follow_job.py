@@ -25,26 +25,26 @@ PAUSE_S = 10.0
 MOST_SILENT = 30
 """After this many questions in a row without an answer, the head counts as lost."""
 ANSWER_S = 20.0
-"""Ray's client has no timeout, and a head that loses power closes no connection."""
+"""The timeout of a status request. Ray's client has none, and a head that loses power closes no connection."""
 SUBMIT_S = 3600.0
-"""Submitting may upload a working directory."""
+"""The timeout of the submission, which may upload a working directory."""
 LAST_LINES_S = 20.0
 """Once the job has ended, its log has this long to show the rest."""
 
 
 def follow(status: Callable[[], str], show_log: Callable[[], object], pause_s: float = PAUSE_S) -> int:
     """Return the exit code for a job that was submitted. `show_log` is called while it runs, and must not block."""
-    silent = 0
-    while silent < MOST_SILENT:
+    unanswered = 0
+    while unanswered < MOST_SILENT:
         try:
-            found = status()
+            job_status = status()
         except (OSError, RuntimeError) as error:
             sys.stderr.write(f"The job's status is not known: {error}\n")
-            silent += 1
+            unanswered += 1
         else:
-            if found in ("SUCCEEDED", "STOPPED", "FAILED"):
-                return int(found == "FAILED")
-            silent = 0
+            if job_status in ("SUCCEEDED", "STOPPED", "FAILED"):
+                return int(job_status == "FAILED")
+            unanswered = 0
             show_log()
         time.sleep(pause_s)
     return 1
@@ -63,7 +63,7 @@ class _Log:
             self._process = subprocess.Popen(self._command, env=os.environ | {"PYTHONUNBUFFERED": "1"})
 
     def close(self, wait_s: float = 0.0) -> None:
-        """End it, if it does not end by itself within this time."""
+        """Kill the process that follows the log, unless it ends by itself within `wait_s`."""
         if self._process is None:
             return
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -73,7 +73,7 @@ class _Log:
 
 
 def _status(job: str, options: argparse.Namespace) -> str:
-    """Ask as Ray's commands do with these options. Raises OSError or RuntimeError, at the latest after `ANSWER_S`."""
+    """Fetch the job's status as Ray's commands do. Raises OSError or RuntimeError, at the latest after `ANSWER_S`."""
     from ray.job_submission import JobSubmissionClient
 
     headers = os.environ.get("RAY_JOB_HEADERS") if options.headers is None else options.headers
@@ -96,7 +96,7 @@ def _status(job: str, options: argparse.Namespace) -> str:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Take the arguments of `ray job submit`, but for `--submission-id`."""
+    """Submit and follow a job, and return the exit code. Takes `ray job submit`'s arguments but `--submission-id`."""
     parser = argparse.ArgumentParser(usage=__doc__, allow_abbrev=False)
     for name in ("--address", "--headers", "--verify"):
         parser.add_argument(name)

@@ -1,4 +1,9 @@
-"""The machines of the Ray cluster: what they have and what is free, and reserving room on them for participants."""
+"""The machines of the Ray cluster: what they have and what is free, and reserving room on them for participants.
+
+A participant's *room* is the CPUs, GPUs and memory that its shards need (`ShardNeeds`), all on one node. It is reserved
+as a Ray placement group with one bundle for each shard. `machines` reads the cluster, `spread` chooses the nodes, and
+`reserved_nodes` holds them while a run's participants start.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ PLACING_S = 1.0
 """The longest wait for Ray to finish placing a group. It takes milliseconds, unless that node has just died."""
 PLACING_POLL_S = 0.005
 ROUNDING = 1e-6
-"""Sums and quotients of decimal fractions are not exact."""
+"""The tolerance in comparisons, since sums and quotients of decimal fractions are not exact."""
 
 
 @dataclass(frozen=True)
@@ -71,17 +76,18 @@ class Machine:
 
     def _shards_on_gpus(self, gpus: float) -> float:
         """Return how many shards with this many GPUs fit. Ray never takes one fraction from two GPUs."""
+        # Ray tells only sums, so replay the fractional reservations to find what is left of each GPU.
         unshared = min(self.free_gpus + sum(self.gpu_fractions), max(self.gpus, self.free_gpus))
         whole = int(unshared + ROUNDING)
-        left = [1.0] * whole + [max(0.0, unshared - whole)]
+        gpus_left = [1.0] * whole + [max(0.0, unshared - whole)]
         for fraction in self.gpu_fractions:
-            if fitting := [free for free in left if free + ROUNDING >= fraction]:
-                left[left.index(min(fitting))] -= fraction  # Ray fills the fullest GPU first
-        shards = left.count(1.0) / gpus if gpus >= 1 else sum(int(free / gpus + ROUNDING) for free in left)
+            if fitting := [free for free in gpus_left if free + ROUNDING >= fraction]:
+                gpus_left[gpus_left.index(min(fitting))] -= fraction  # Ray fills the fullest GPU first
+        shards = gpus_left.count(1.0) / gpus if gpus >= 1 else sum(int(free / gpus + ROUNDING) for free in gpus_left)
         return min(shards, self.free_gpus / gpus)
 
     def beside(self, needs: ShardNeeds, participants: int = 1) -> Machine:
-        """Return this machine with the room that such participants leave."""
+        """Return this machine after placing `participants` with these needs. A negative number frees room."""
         shards = participants * needs.shards
         taken = {name: self.free_resources.get(name, 0.0) - shards * amount for name, amount in needs.resources}
         fractions = (needs.gpus,) * shards if 0 < needs.gpus < 1 else ()
@@ -112,26 +118,26 @@ def machines() -> list[Machine]:
     """Return the machines of the cluster to which this process is connected."""
     free = available_resources_per_node()
     draining = state.get_draining_nodes()
-    found = []
+    alive = []
     for node in ray.nodes():
         if node["Alive"]:
             address = node["NodeManagerAddress"]
             host = node["NodeManagerHostname"]
             total = node["Resources"]
-            left = free.get(node["NodeID"], {})
+            node_free = free.get(node["NodeID"], {})
             cpus, gpus, free_cpus, free_gpus = (
-                source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")
+                source.get(kind, 0.0) for source in (total, node_free) for kind in ("CPU", "GPU")
             )
             name = address if host == address else f"{host}, {address}"
-            machine = Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], left.get("memory", 0.0))
-            custom = {kind: left.get(kind, 0.0) for kind in total}
+            machine = Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], node_free.get("memory", 0.0))
+            custom = {kind: node_free.get(kind, 0.0) for kind in total}
             machine = replace(machine, raylet=join_address(address, node["NodeManagerPort"]))
             is_draining = machine.node_id in draining
-            found.append(replace(machine, free_resources=custom, labels=node["Labels"], is_draining=is_draining))
-    if not any(0 < machine.free_gpus < machine.gpus for machine in found):
-        return found
+            alive.append(replace(machine, free_resources=custom, labels=node["Labels"], is_draining=is_draining))
+    if not any(0 < machine.free_gpus < machine.gpus for machine in alive):
+        return alive
     fractions = _gpu_fractions()
-    return [replace(machine, gpu_fractions=tuple(fractions[machine.node_id])) for machine in found]
+    return [replace(machine, gpu_fractions=tuple(fractions[machine.node_id])) for machine in alive]
 
 
 def _gpu_fractions() -> defaultdict[str, list[float]]:
@@ -179,24 +185,24 @@ def spread(
         placed: the node and the needs of each other participant.
     """
     load = Counter(node_id for node_id, _ in placed)
-    left = {}
+    remaining = {}
     for machine in available:
         reserved = sum(needs.shards * needs.cpus for node_id, needs in placed if node_id == machine.node_id)
-        left[machine.node_id] = replace(machine, free_cpus=min(machine.free_cpus, machine.cpus - reserved))
-    of_stage = Counter[tuple[str, int]]()
+        remaining[machine.node_id] = replace(machine, free_cpus=min(machine.free_cpus, machine.cpus - reserved))
+    replicas_on_node = Counter[tuple[str, int]]()
     chosen = []
     for stage, needs in participants:
         ranks = {
-            node_id: (of_stage[node_id, stage], (load[node_id] + 1) / machine.cpus)
-            for node_id, machine in left.items()
+            node_id: (replicas_on_node[node_id, stage], (load[node_id] + 1) / machine.cpus)
+            for node_id, machine in remaining.items()
             if machine.room_for(needs) > 0
         }
         best = min(ranks, key=ranks.__getitem__, default="")
         chosen.append(best)
         if best:
-            of_stage[best, stage] += 1
+            replicas_on_node[best, stage] += 1
             load[best] += 1
-            left[best] = left[best].beside(needs)
+            remaining[best] = remaining[best].beside(needs)
     return chosen
 
 
@@ -210,7 +216,8 @@ def reserve(
     """Ask Ray for the room of one participant, on a node that also has these labels and resources."""
     bundles = [{**bundle, **(resources or {})} for bundle in needs.bundles()]
     labels = {**selector, **dict(needs.labels)}
-    if selector.get(NODE_ID, "!")[0] != "!":  # a chosen node is among those that a user's selector names
+    is_node_chosen = selector.get(NODE_ID, "!")[0] != "!"  # a selector that begins with "!" only excludes nodes
+    if is_node_chosen:  # it is among those that a user's selector names, so it may replace that selector
         labels[NODE_ID] = selector[NODE_ID]
     return placement_group(bundles, "STRICT_PACK", bundle_label_selector=[labels] * len(bundles) if labels else None)
 
@@ -220,7 +227,7 @@ def reserved_on(
     nodes: Sequence[str], needs: Sequence[ShardNeeds], timeout_s: float = CHOSEN_NODE_S
 ) -> Iterator[list[PlacementGroup]]:
     """Reserve room for participants on these nodes until the block ends; yield their groups. Raises NoRoomError."""
-    groups = [reserve(one, {NODE_ID: node}) for node, one in zip(nodes, needs, strict=True)]
+    groups = [reserve(need, {NODE_ID: node}) for node, need in zip(nodes, needs, strict=True)]
     try:
         _wait(groups, needs, timeout_s, lambda text: None)
         yield groups
@@ -251,7 +258,7 @@ def reserved_nodes(
         timeout_s: how long to wait for room.
         show_phase: displays what is being waited for.
         here: take the node of this process, which has the participants' files and their port.
-        apart: a place in `needs` -> its stage, for those that are placed last, by `spread`.
+        apart: an index of `needs` -> its stage, for those that are placed last, by `spread`.
         stages: the stage of each participant, if all are to be placed by `spread`.
         avoid: the ids of nodes that get none.
         hosts: the host name of each participant's node, if the caller has chosen them.
@@ -276,19 +283,20 @@ def reserved_nodes(
             else:
                 yield chosen
                 return
-    node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(available) > 1 else {}
+    # Asking for a sliver of a node's own resource `node:<ip>` pins a group to that node.
+    this_node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(available) > 1 else {}
     elsewhere = {NODE_ID: f"!in({','.join(avoid)})"} if avoid else {}
     apart = apart or {}
-    groups = {place: reserve(one, elsewhere, node) for place, one in enumerate(needs) if place not in apart}
+    groups = {index: reserve(need, elsewhere, this_node) for index, need in enumerate(needs) if index not in apart}
     try:
-        _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
+        _wait(list(groups.values()), [needs[index] for index in groups], timeout_s, show_phase)
         if apart:
-            placed = [(_node(group), needs[place]) for place, group in groups.items()]
-            chosen = spread([(stage, needs[place]) for place, stage in apart.items()], machines(), placed)
-            for place, node_id in zip(apart, chosen, strict=True):
-                groups[place] = reserve(needs[place], {NODE_ID: node_id} if node_id else {})
-            _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
-        yield [_node(groups[place]) for place in range(len(needs))]
+            placed = [(_node(group), needs[index]) for index, group in groups.items()]
+            chosen = spread([(stage, needs[index]) for index, stage in apart.items()], machines(), placed)
+            for index, node_id in zip(apart, chosen, strict=True):
+                groups[index] = reserve(needs[index], {NODE_ID: node_id} if node_id else {})
+            _wait(list(groups.values()), [needs[index] for index in groups], timeout_s, show_phase)
+        yield [_node(groups[index]) for index in range(len(needs))]
     finally:
         unreserve(groups.values())
 
@@ -323,8 +331,8 @@ def _wait(
         if not pending[0].wait(min(1.0, max(0.1, deadline - time.monotonic()))):
             waiting = [
                 str(need)
-                for one, need in zip(groups, needs, strict=True)
-                if placement_group_table(one)["state"] != "CREATED"
+                for group, need in zip(groups, needs, strict=True)
+                if placement_group_table(group)["state"] != "CREATED"
             ]
             lack = (
                 f"for {len(waiting)} of {len(groups)} participants. Each needs "

@@ -1,4 +1,8 @@
-"""Compares the memory that participants will need with what is free on their machines, before anything trains."""
+"""Compares the memory that participants will need with what is free on their machines, before anything trains.
+
+A shortage raises `TooLittleMemoryError`. To advise the user, the estimate is repeated with other settings, and the
+message names those that would fit. A participant that joins has no stage yet, so it is checked with the smallest.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +47,15 @@ def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeM
     joins = not all(spec.stage.assigned for spec in specs)
     for machine, group in groups.items():
         if lack := shortage(group, free[machine]):
-            one = group[0]
-            who = f"stage {one.stage.index} needs" if len(group) == 1 else f"{len(group)} participants need"
-            who = "even the smallest stage needs" if joins and len(group) == 1 else who
+            first = group[0]
+            if len(group) > 1:
+                who = f"{len(group)} participants need"
+            elif joins:
+                who = "even the smallest stage needs"
+            else:
+                who = f"stage {first.stage.index} needs"
             advice = _advice(group, free[machine], joins=joins)
-            machine_of = f"{one.name}'s machine" if len(group) == 1 else "their machine"
+            machine_of = f"{first.name}'s machine" if len(group) == 1 else "their machine"
             would_fit = not any(shortage(_recomputing(others), free[name]) for name, others in groups.items())
             raise (RecomputingNeededError if would_fit else TooLittleMemoryError)(
                 f"Too little memory: {who} {lack.needed / GIB:.1f} GiB on {lack.place} of {machine_of}, which has "
@@ -57,7 +65,7 @@ def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeM
 
 
 def _recomputing(group: Group) -> Group:
-    return [dataclasses.replace(one, local=recomputing(one.local)) for one in group]
+    return [dataclasses.replace(spec, local=recomputing(spec.local)) for spec in group]
 
 
 def recomputing(local: LocalConfig) -> LocalConfig:
@@ -80,22 +88,27 @@ def with_memory_shares(specs: Group, machines: Sequence[str]) -> list[Participan
         totals[machine] += needs[-1]
     shared = []
     for spec, machine, needed in zip(specs, machines, needs, strict=True):
-        share = 1.0 if spec.needs.gpus else needed / totals[machine]  # Ray has divided the cards already
+        share = 1.0 if spec.needs.gpus else needed / totals[machine]  # Ray has divided the GPUs already
         shared.append(dataclasses.replace(spec, needs=dataclasses.replace(spec.needs, memory_share=share)))
     return shared
 
 
 def _with_smallest_stage(spec: ParticipantSpec) -> ParticipantSpec:
-    return min(map(spec.serving, range(spec.layout.stages)), key=lambda one: stage_parameters(one.model, one.stage))
+    return min(
+        map(spec.serving, range(spec.layout.stages)),
+        key=lambda option: stage_parameters(option.model, option.stage),
+    )
 
 
 def _advice(group: Group, free: FreeMemory, *, joins: bool) -> str:
     """Name the settings of which each alone would be enough. A machine that joins cannot change those of the run."""
     useful = [setting for setting, changed in _changes(group) if shortage(changed, free) is None]
     stages = next((setting for setting, changed in _more_stages(group) if shortage(changed, free) is None), None)
-    useful += [stages] if stages and not joins else []
+    if stages and not joins:
+        useful.append(stages)
     frozen = next((setting for setting, changed in _fewer_bits(group) if shortage(changed, free) is None), None)
-    useful += [frozen] if frozen and not joins else []
+    if frozen and not joins:
+        useful.append(frozen)
     if not useful and joins:
         return "End other programs, or join with a larger machine."
     if not useful:
@@ -112,15 +125,18 @@ def _changes(group: Group) -> Iterator[tuple[str, Group]]:
         "local.offload=disk": {"offload": "disk"},
     }
     for setting, values in changes.items():
-        yield setting, [dataclasses.replace(one, local=dataclasses.replace(one.local, **values)) for one in group]
+        yield setting, [dataclasses.replace(spec, local=dataclasses.replace(spec.local, **values)) for spec in group]
 
 
 def _fewer_bits(group: Group) -> Iterator[tuple[str, Group]]:
-    """Yield the types of frozen weights, beginning with the one that costs the least in loss."""
-    kinds = [one for one in get_args(FrozenType) if one != "published"]  # a model that can have it has it by default
-    for frozen in kinds if group[0].model.lora_rank else ():
+    """Yield the dtypes for LoRA's frozen weights, beginning with the one that costs the least in loss."""
+    if not group[0].model.lora_rank:
+        return
+    # A model that can have "published" has it by default.
+    dtypes = [dtype for dtype in get_args(FrozenType) if dtype != "published"]
+    for frozen in dtypes:
         model = dataclasses.replace(group[0].model, frozen=frozen)
-        yield f"model.frozen={frozen}", [dataclasses.replace(one, model=model) for one in group]
+        yield f"model.frozen={frozen}", [dataclasses.replace(spec, model=model) for spec in group]
 
 
 def _more_stages(group: Group) -> Iterator[tuple[str, Group]]:

@@ -22,6 +22,7 @@ R = TypeVar("R")
 
 log = logging.getLogger("tessera.data")
 WARNING_TURNS = 18
+"""After this many waits of 10 s without a finished task, the user is warned if no CPU is free."""
 TASKS_PER_CPU = 2
 """Tasks in flight. Those that wait keep the CPUs busy, and ask an autoscaler for more."""
 

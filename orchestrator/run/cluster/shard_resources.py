@@ -1,4 +1,8 @@
-"""Chooses the CPUs and GPUs that Ray reserves for each shard, where the config leaves it open."""
+"""Chooses the CPUs and GPUs that Ray reserves for each shard, where the config leaves it open.
+
+The driver calls `share_cluster` before it starts participants. If the cluster has too few GPUs or CPUs, shards get
+fractions of them, so that all fit. Ray counts resources in steps of 0.0001, so fractions are rounded to that.
+"""
 
 from __future__ import annotations
 
@@ -40,16 +44,16 @@ def share_cluster(
     Args:
         config: of the run.
         participants: how many will share the cluster.
-        report_event: takes the report.
+        report_event: called with each warning.
         own: the cluster was started for this run.
-        devices: of those participants that may have others than `config.local`.
+        devices: the `local` settings of those participants that may differ from `config.local`.
     """
     available = machines()
     if config.mesh.profile == "local" and not own and (len(available) > 1 or config.grows):
         config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, profile="lan"))
     chosen = choose_resources(config, participants, available, devices)
     is_scarce = chosen.ray.gpus_per_shard < 1 and any(machine.gpus for machine in available)
-    wants_gpus = any(one.wants_cards for one in _everybody(config, participants, devices))
+    wants_gpus = any(local.wants_cards for local in _everybody(config, participants, devices))
     if is_scarce and wants_gpus and not config.ray.gpus_per_shard:
         report_event(GpusShared(chosen.ray.gpus_per_shard))
     cores = round(sum(machine.free_cpus for machine in available))
@@ -71,7 +75,7 @@ def choose_resources(
         config: of the run.
         participants: how many will share the machines.
         available: machines of the cluster.
-        devices: of those participants that may have others than `config.local`.
+        devices: the `local` settings of those participants that may differ from `config.local`.
     """
     everybody = _everybody(config, participants, devices)
     kind = config.ray.with_choice_of_nodes(ShardNeeds())
@@ -80,8 +84,12 @@ def choose_resources(
     run_kind = kind_of_run(config)
     if config.grows and config.site.starts_all and run_kind.has_equal_founders(config):
         return _for_growth(config, everybody, available, is_one_machine=is_one_machine and bool(available))
-    gpus = config.ray.gpus_per_shard or (1.0 if config.ray.accelerator_type and not available else 0.0)
-    gpus = gpus or _gpus(everybody, available)
+    if config.ray.gpus_per_shard:
+        gpus = config.ray.gpus_per_shard
+    elif config.ray.accelerator_type and not available:  # no node with that accelerator is there yet
+        gpus = 1.0
+    else:
+        gpus = _gpus(everybody, available)
     wanted = 1.0 if gpus else float(config.local.threads)
     everybody = [run_kind.as_cpu_claim(config, local, gpus) for local in everybody]
     cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, everybody, available)
@@ -91,17 +99,17 @@ def choose_resources(
 def _for_growth(
     config: RunConfig, everybody: Sequence[LocalConfig], available: Sequence[Machine], *, is_one_machine: bool
 ) -> RunConfig:
-    """A run that grows waits for whole devices, or it would fill its first node with all its replicas.
+    """Choose the resources for a run that grows: whole devices, or it would fill its first node with all replicas.
 
     On a single machine, such as a laptop, no others will come. The first participants then share what there is.
     """
     ray = config.ray
     has_gpus = bool(ray.accelerator_type) or any(machine.gpus for machine in available)
-    uses_gpus = any(one.device == "cuda" or (has_gpus and one.wants_cards) for one in everybody)
+    uses_gpus = any(local.device == "cuda" or (has_gpus and local.wants_cards) for local in everybody)
     gpus = ray.gpus_per_shard or (_gpus(everybody, available) if is_one_machine else float(uses_gpus))
     cpus = 1.0 if gpus else float(config.local.threads)
     if is_one_machine:
-        shards = sum(one.world_size for one in everybody)
+        shards = sum(local.world_size for local in everybody)
         cpus = min(cpus, math.floor(10_000 * available[0].cpus / shards) / 10_000)
     cpus = ray.cpus_per_shard or cpus
     is_default = ray.placement_timeout_s == RayConfig.placement_timeout_s
@@ -111,19 +119,23 @@ def _for_growth(
 
 
 def _everybody(config: RunConfig, participants: int, devices: Sequence[LocalConfig]) -> list[LocalConfig]:
+    """Return the `local` settings of each participant: `devices`, and `config.local` for the rest."""
     return [*devices, *[config.local] * (participants - len(devices))]
 
 
 def _gpus(everybody: Sequence[LocalConfig], available: Sequence[Machine]) -> float:
-    """Return 1 if enough GPUs are free, else an equal part of them. Without any: 0, or 1 if all ask for GPUs."""
-    wanting = [one for one in everybody if one.wants_cards]
+    """Return the GPUs per shard: 1 if enough are free, else the largest equal fraction with which all fit.
+
+    If none fits, return 0 to compute on CPUs, or 1 if all that want GPUs insist on `cuda`.
+    """
+    wanting = [local for local in everybody if local.wants_cards]
     if not wanting:
         return 0.0
     for sharing in range(1, MAX_SHARDS_PER_GPU + 1):
         gpus = math.floor(10_000 / sharing) / 10_000  # Ray counts in steps of 0.0001
         if _all_fit(wanting, MIN_CPUS, gpus, available):
             return gpus
-    return float(all(one.device == "cuda" for one in wanting))
+    return float(all(local.device == "cuda" for local in wanting))
 
 
 def _cpus(wanted: float, gpus: float, everybody: Sequence[LocalConfig], available: Sequence[Machine]) -> float:
@@ -142,9 +154,9 @@ def _cpus(wanted: float, gpus: float, everybody: Sequence[LocalConfig], availabl
 
 def _all_fit(everybody: Sequence[LocalConfig], cpus: float, gpus: float, available: Sequence[Machine]) -> bool:
     """Whether there is room for all, if those that need most GPUs are placed first."""
-    kinds = Counter(ShardNeeds(one.world_size, cpus, gpus_per_shard(one, gpus)) for one in everybody)
+    kinds = Counter(ShardNeeds(local.world_size, cpus, gpus_per_shard(local, gpus)) for local in everybody)
     left = list(available)
-    for needs in sorted(kinds, key=lambda one: (one.shards * one.gpus, one.shards), reverse=True):
+    for needs in sorted(kinds, key=lambda kind: (kind.shards * kind.gpus, kind.shards), reverse=True):
         for number, machine in enumerate(left):
             placed = min(kinds[needs], machine.room_for(needs))
             kinds[needs] -= placed

@@ -26,9 +26,10 @@ class Demand:
         self._nodes: frozenset[str] = frozenset()
 
     def set(self, participants: int, nodes: Collection[str]) -> None:
-        """Ask for room beside these nodes. A group on one of them could take the room of a participant that restarts.
+        """Ask for room for `participants` on nodes other than `nodes`.
 
-        A group that Ray has placed on a new node gives that room back here.
+        A group on one of `nodes` could take the room of a participant that restarts. A group that Ray has placed on
+        a new node gives that room back here.
         """
         if frozenset(nodes) != self._nodes:
             self._shrink(0)

@@ -1,4 +1,8 @@
-"""Keeps nodes for a run that has no participant on them. Ray's autoscaler ends a node on which nothing is reserved."""
+"""Keeps nodes for a run that has no participant on them. Ray's autoscaler ends a node on which nothing is reserved.
+
+A *hold* is a placement group that reserves the room of one participant, meaning its CPUs and GPUs, on one node.
+`Supervisor` takes holds on idle nodes and between two launches, and releases them just before it starts participants.
+"""
 
 from __future__ import annotations
 
@@ -38,15 +42,16 @@ class Holds:
         self._holds.append(_Hold(node, needs, reserve(needs, {NODE_ID: node})))
 
     def refresh(self, usable: Collection[str]) -> None:
-        """Find out which are granted. Give up those on other nodes than these, and those that another job has won."""
+        """Find out which holds are granted. Drop those on nodes that are not `usable`, and those that are overdue."""
         now = time.monotonic()
         for hold in self._holds:
             hold.deadline = hold.deadline or now + CHOSEN_NODE_S
             hold.is_granted = hold.is_granted or placement_group_table(hold.group)["state"] == "CREATED"
+        # If a hold misses its deadline, another job has won its room.
         self._remove(lambda hold: hold.node not in usable or not (hold.is_granted or now < (hold.deadline or now)))
 
     def fill(self, machines: Sequence[Machine], needs: ShardNeeds, most: int) -> None:
-        """Hold the room of these machines, as `available` shows them, with `most` holds in all."""
+        """Hold the free room of `machines`, up to `most` holds in all. `machines` must come from `available`."""
         surplus = self._holds[max(0, most) :]
         self._remove(lambda hold: hold in surplus)
         for machine in machines:

@@ -1,4 +1,9 @@
-"""Shows `Resizing` the nodes and the progress of a run, chooses the layout of each launch, and tells the user why."""
+"""Chooses the number of stages of each launch (one start of all participants), and tells the user why.
+
+If the cluster has too few nodes for the user's *full* layout, the run can restart in a *smaller* one with fewer stages,
+and return when nodes come back. `Supervisor` asks `why_shrink` and `why_grow` as it polls, and `smaller_launch` while
+it waits for room. `smaller_layouts.py` finds the layouts that fit, and `Resizing` decides when a change pays off.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +41,9 @@ TELL_AFTER_S = 3.0
 
 
 class Layouts:
-    """Follows a run through all its launches.
+    """Tracks the layout and the step times of a run through all its launches.
 
-    Every `nodes` has the machines that may get participants, with the room that the run's own ones will leave.
+    Every argument `nodes` lists the machines that may get participants, as they would be without the run's own.
 
     Args:
         config: of the driver's first launch, or of the living participants to which it has attached.
@@ -62,7 +67,7 @@ class Layouts:
         self._fewest_stages = 1
         """Layouts with fewer stages have failed, although they seemed to fit."""
         self._found: tuple[object, Size | str] = (None, "")
-        """The last result of `fastest_smaller`, and what it depends on."""
+        """A cache: the inputs of the last call of `fastest_smaller`, and its result."""
         self._obstacle = ""
         """Why the run cannot go on in fewer stages; empty unless that keeps it waiting."""
         self._step_times = deque[float](maxlen=RECENT_STEPS)
@@ -93,7 +98,7 @@ class Layouts:
         return Size(layout.stages, layout.replicas)
 
     def launching(self, now: float, config: RunConfig) -> None:
-        """Participants are about to be started with this config."""
+        """Record that participants are about to start with `config`, and report a changed number of stages."""
         before = self.rule.size.stages
         self.rule.launched(now, self._size_of(config))
         self._obstacle = ""
@@ -103,7 +108,7 @@ class Layouts:
             self._report(FewerStages(stages, self._full.layout.stages) if self.is_smaller else StagesRestored(stages))
 
     def note_step(self, now: float, newest: CommitRecord | None) -> None:
-        """Take the newest step of the present launch, if it has one."""
+        """Record the duration of the present launch's newest step, unless it was recorded before."""
         if newest is None or (self._newest is not None and newest.step == self._newest.step):
             return
         if self._newest is None:  # its time includes the start
@@ -120,14 +125,14 @@ class Layouts:
         return 0.0 if self._newest is None else self._newest.seconds
 
     def give_up_untried(self) -> bool:
-        """A launch has failed. Return whether it is a smaller one without a step, which is then not tried again."""
+        """After a failed launch, rule out its layout if that is a smaller one without a step. Return whether it was."""
         if not self.is_smaller or self.rule.has_trained:
             return False
         self._fewest_stages = self.rule.size.stages + 1
         return True
 
     def note_room(self, now: float, nodes: Sequence[Machine]) -> int:
-        """Take one look at the cluster, and return the number of participants that it has room for."""
+        """Return the number of participants that the cluster has room for, and pass it on to `Resizing`."""
         places = room_for(nodes, self._needs)
         self.rule.note_room(now, places)
         if places >= self._full.layout.stages:
@@ -169,21 +174,23 @@ class Layouts:
         return with_stages(self.full(config), smaller.stages)
 
     def _smaller(self, now: float, nodes: Sequence[Machine]) -> Size | None:
-        found = self._search(now, [node for node in nodes if node.room_for(self._needs)])
-        if isinstance(found, Size):
+        """Return the fastest smaller layout that fits. If there is none, note the reason and return None."""
+        size_or_obstacle = self._search(now, [node for node in nodes if node.room_for(self._needs)])
+        if isinstance(size_or_obstacle, Size):
             self._obstacle = ""
-            return found
-        self._note_obstacle(now, found)
+            return size_or_obstacle
+        self._note_obstacle(now, size_or_obstacle)
         return None
 
     def _note_obstacle(self, now: float, why: str) -> None:
+        """Report a new reason against fewer stages, after `TELL_AFTER_S` or at once if a smaller launch has failed."""
         has_just_failed = self.rule.size.stages < self._fewest_stages
         if why and why != self._obstacle and (has_just_failed or self.rule.waited_s(now) >= TELL_AFTER_S):
             self._obstacle = why
             self._report(StagesKept(why))
 
     def _search(self, now: float, nodes: Sequence[Machine]) -> Size | str:
-        """Return the fastest smaller layout, or why there is none, or nothing while that is unknown."""
+        """Return the fastest smaller layout, or else the reason why there is none; empty while that is unknown."""
         if not nodes or self._full.layout.stages == 1:
             return ""
         if why := why_stages_are_fixed(self._full):

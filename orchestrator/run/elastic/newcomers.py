@@ -1,4 +1,8 @@
-"""Starts participants on chosen nodes, in threads, so that the driver goes on watching the run."""
+"""Starts participants on chosen nodes, in threads, so that the driver goes on watching the run.
+
+`Supervisor` passes each `Start` that `Growth` decides to `start`. Its thread reserves room, creates the actors and
+connects them to the mesh. `Supervisor` collects the outcomes from `news` at a later poll.
+"""
 
 from __future__ import annotations
 
@@ -64,36 +68,36 @@ class Newcomers:
     def start(
         self, start: Start, node_name: str, taken: Collection[str], guides: Mapping[LaunchedParticipant, int]
     ) -> None:
-        """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`.
+        """Start the participants of `start` in a new thread, under names that are not `taken`.
 
-        Those come with their stages.
+        `guides` maps the participants through which newcomers find the mesh to their stages.
         """
         specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
         unused = itertools.islice((spec for spec in specs if spec.name not in taken), start.workers + start.spares)
-        wishes = dict(enumerate(start.stages))
-        chosen = [
+        asked_stages = dict(enumerate(start.stages))
+        new_specs = [
             replace(
                 spec,
-                spare=place >= start.workers,
+                spare=index >= start.workers,
                 is_supervised=True,
                 node=start.node,
                 is_newcomer=True,
-                mesh=replace(spec.mesh, stage=wishes.get(place, spec.mesh.stage)),
+                mesh=replace(spec.mesh, stage=asked_stages.get(index, spec.mesh.stage)),
             )
-            for place, spec in enumerate(unused)
+            for index, spec in enumerate(unused)
         ]
-        self._under_way[start] = [spec.name for spec in chosen]
+        self._under_way[start] = [spec.name for spec in new_specs]
 
         def run() -> None:
             # Without room, another job was faster. The next look at the cluster shows that.
-            needs = [spec.needs for spec in chosen]
-            with contextlib.suppress(NoRoomError), reserved_on([start.node] * len(chosen), needs) as reservations:
+            needs = [spec.needs for spec in new_specs]
+            with contextlib.suppress(NoRoomError), reserved_on([start.node] * len(new_specs), needs) as reservations:
                 with self._lock:
                     created = (
-                        [] if self._is_closed else list(map(create_participant, chosen, reservations, strict=True))
+                        [] if self._is_closed else list(map(create_participant, new_specs, reservations, strict=True))
                     )
                     self._started.extend(created)
-                with ThreadPoolExecutor(len(chosen)) as pool:
+                with ThreadPoolExecutor(len(new_specs)) as pool:
                     for newcomer in created:
                         self._news.put((NodeTaken(newcomer.spec.name, node_name), start.node))
                         pool.submit(self._connect, newcomer, guides)
@@ -112,7 +116,7 @@ class Newcomers:
         spec = newcomer.spec
         try:
             start_newcomer(self._config, newcomer, list(guides), kernel_donors(guides) if spec.local.compile else ())
-        except Exception as error:  # as above
+        except Exception as error:  # the run continues without this newcomer
             if isinstance(error, RayTaskError) and (traced := worker_raised(spec.name, error)):
                 self._news.put((traced, spec.node))
             self._news.put((NewcomerFailed(spec.name, reason(error)), spec.node))
@@ -127,9 +131,9 @@ class Newcomers:
 
 
 def kernel_donors(guides: Mapping[LaunchedParticipant, int]) -> list[LaunchedParticipant]:
-    """Return those whose compiled kernels a newcomer takes, given the stage of each. The oldest come first.
+    """Choose the participants whose compiled kernels a newcomer copies. `guides` has their stages, oldest first.
 
-    Its own stage is not known yet, so they are the oldest of the first, a middle and the last stage.
+    The newcomer's stage is not known yet, so the donors are the oldest of the first, a middle and the last stage.
     """
     oldest: dict[int, LaunchedParticipant] = {}
     for guide, stage in guides.items():

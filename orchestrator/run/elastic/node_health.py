@@ -76,7 +76,7 @@ class NodeHealth:
         self.sick: dict[str, Trouble] = {}
         """The nodes that get no newcomer, and whose participants are to be replaced."""
         self._incidents: dict[tuple[str, Trouble], deque[float]] = {}
-        """The times of the newest ones, by node and kind."""
+        """(Node, kind of trouble) -> the times of its newest incidents."""
         self._without_votes: set[str] = set()
         """The participants whose disks refuse their votes. They report only the beginning and the end of that."""
         self._nodes: dict[str, str] = {}
@@ -85,21 +85,22 @@ class NodeHealth:
         self._successors: set[str] = set()
         """The nodes that got their first participant while another was being replaced."""
         self._futile = deque[float](maxlen=MAX_FUTILE)
-        """When successors have come to nothing."""
+        """The times at which successors have failed to start or fallen sick."""
         self._has_spared = False
         """Whether the user knows that a node is not replaced in spite of its trouble."""
 
     def start_failed(self, now: float) -> None:
-        """A newcomer could not start."""
+        """Count a newcomer's failed start as a futile replacement, if a sick node is being replaced."""
         if self._is_replacing:
             self._futile.append(now)
 
     def note(self, now: float, seen: Observation) -> Iterator[Action]:
         """Update `sick`, and yield what the user should know."""
         self._note_participants(seen)
-        absent = {one.name for one in seen.participants if one.silent_s or one.name not in self._nodes}
+        absent = {state.name for state in seen.participants if state.silent_s or state.name not in self._nodes}
         for event in seen.events:
-            if not (absent - {_subject(event, self._nodes)} and _may_follow_a_loss(event)):
+            others_absent = absent - {_subject(event, self._nodes)}
+            if not (others_absent and _may_follow_a_loss(event)):
                 self._note_event(now, event)
         for name in self._without_votes:
             self._add(now, self._nodes[name], NO_VOTES)
@@ -113,6 +114,7 @@ class NodeHealth:
             self._successors.remove(node)
             self._futile.append(now)
         is_futile = len(self._futile) == MAX_FUTILE and now - self._futile[0] < HOUR_S
+        # Nodes with a *spared* trouble do not count as sick, since replacing them would not help.
         spared = {trouble for node, trouble in troubled.items() if is_futile or self._is_everywhere(node, trouble)}
         sick = {node: trouble for node, trouble in troubled.items() if trouble not in spared}
         if spared and not self._has_spared:
@@ -125,7 +127,9 @@ class NodeHealth:
         self._is_replacing = not sick.keys().isdisjoint(self._nodes.values())
 
     def _note_participants(self, seen: Observation) -> None:
-        nodes = {one.name: one.node for one in seen.participants if one.node in seen.nodes and not one.is_dead}
+        nodes = {
+            state.name: state.node for state in seen.participants if state.node in seen.nodes and not state.is_dead
+        }
         if self._is_replacing:
             self._successors |= set(nodes.values()) - set(self._nodes.values())
         self._successors.intersection_update(nodes.values())
@@ -151,12 +155,13 @@ class NodeHealth:
             times.append(now)
 
     def _troubled(self, now: float) -> dict[str, Trouble]:
-        found: dict[str, Trouble] = {}
+        """Return the nodes whose recent incidents have reached the limit of a kind of trouble, with that kind."""
+        troubled: dict[str, Trouble] = {}
         for (node, trouble), times in self._incidents.items():
             is_frequent = len(times) == trouble.incidents and times[-1] - times[0] < trouble.within_s
             if is_frequent and now - times[-1] < RECOVERED_S:
-                found.setdefault(node, trouble)
-        return found
+                troubled.setdefault(node, trouble)
+        return troubled
 
     def _is_everywhere(self, node: str, trouble: Trouble) -> bool:
         """Whether all other nodes have had a node's trouble meanwhile. They need not have reached its limit yet."""

@@ -1,4 +1,7 @@
-"""The memory that each node would have free without the run's participants, asked for in the background."""
+"""Finds out, in the background, how much memory each node would have free without the run's participants.
+
+`Layouts` needs that to tell whether the model fits in fewer, larger stages.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ ANSWER_S = 30.0
 
 
 class NodeMemory:
-    """A participant knows what was free before it built its stage. Other nodes are asked only when that is needed."""
+    """Caches the free memory of each node.
+
+    A participant reports what was free before it built its stage. Other nodes are asked only when `of` needs them.
+    """
 
     def __init__(self) -> None:
         self._known: dict[str, FreeMemory] = {}
@@ -53,7 +59,7 @@ class NodeMemory:
             self._calls.remove((node, call))
             with contextlib.suppress(*FAILURES):
                 if (free := call.result()) is not None:
-                    # A participant that has come later has not seen what the earlier ones take.
+                    # Keep the largest answer: a later participant has measured after earlier ones took their memory.
                     self._known[node] = max(free, self._known.get(node, free), key=_total)
 
 

@@ -1,4 +1,8 @@
-"""What a driver sees of its cluster and its participants, and what it can do about it. Plain values, without Ray."""
+"""What a driver sees of its cluster and its participants, and what it can do about it. Plain values, without Ray.
+
+At each poll, `Supervisor` builds an `Observation`. `Growth` and `Recovery` answer it with `Action`s, which `Supervisor`
+carries out. A *raylet* is Ray's own process on a node.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,11 @@ class ParticipantState:
     view: int = -1
     is_spare: bool = False
     silent_s: float = 0.0
-    """The time for which it has owed the driver an answer."""
+    """For how long the driver's poll of it has been unanswered."""
     is_dead: bool = False
     """Whether Ray will never start it again."""
     notice_s: float | None = None
-    """The notice that it has had of its node's end, if any."""
+    """The seconds of warning that it was given before its node ends; None without a warning."""
     end_reason: str = ""
     """Why it has failed, or stops the run."""
     is_at_fault: bool = False

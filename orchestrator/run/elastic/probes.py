@@ -1,4 +1,8 @@
-"""Asks Ray's head and raylets about the nodes in the background, since any of them may be silent."""
+"""Asks Ray's head and raylets about the nodes in the background, since any of them may be silent.
+
+The *head* lists the cluster's nodes, and a *raylet* is Ray's own process on each node. `Supervisor` uses both probes as
+it polls, and must not hang on them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class HeadProbe:
         self._asked: Future[list[Machine]] | None = None
 
     def machines(self, *, may_be_old: bool) -> list[Machine]:
-        """Return the answer, or the one before it if that suffices and the head is late. Raises RayError."""
+        """Return the machines; with `may_be_old`, the previous answer if the head is late. Raises RayError."""
         if self._asked is None or not may_be_old:
             self._asked = Future()
             threading.Thread(target=self._ask, args=(self._asked,), name="ask-head", daemon=True).start()
@@ -55,7 +59,7 @@ class RayletProbe:
         self._results: dict[str, grpc.StatusCode] = {}
 
     def errors(self, suspected: Mapping[str, str]) -> dict[str, grpc.StatusCode]:
-        """Return node -> how its raylet has failed the last question. `suspected`: id -> the raylet's address."""
+        """Probe the raylets of `suspected` (node id -> address). Return node -> error, where the last probe failed."""
         for node in set(self._results).difference(suspected):
             self._results.pop(node, None)
         waits_until = time.monotonic() + REFUSAL_S

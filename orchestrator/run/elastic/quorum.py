@@ -1,5 +1,8 @@
 """Decides which voters a driver removes, so that a run which has lost its quorum goes on with the others. Pure.
 
+`Recovery` calls `QuorumRepair` at each poll. A participant that the driver has started holds a *lease* from Ray's head,
+and takes no part in steps without it. A *guest* is a member that has joined with a ticket instead.
+
 Voters that seem dead may only be cut off. Among a driver's own participants that does no harm, however many they are:
 Ray's head lets only one side decide (`actors/steps/member/tie_break.py`). So the choice is only one of cost.
 
@@ -22,7 +25,8 @@ from orchestrator.run.elastic.observation import Action, ParticipantState, Remov
 SILENT_S = 0.5
 """A voter that its peers have lost is not waited for once it owes the driver an answer for this long."""
 NEEDED_SILENT_S = 5.0
-"""The same if the others lack a stage without it. Its process may only restart, and going on would repeat steps."""
+"""Replaces `SILENT_S` if the others lack a stage without the voter. Its process may only restart, and going on would
+repeat steps."""
 SPLIT_S = 15.0
 """After this time without a quorum, a side that has all stages goes on, even if the others answer the driver."""
 REPEAT_S = 1.0
@@ -48,7 +52,8 @@ class QuorumRepair:
         self._stages = stages
         self._first_commit: int | None = None
         self._has_seen_step = not has_attached
-        """Until then, an earlier driver may have signed a removal whose side goes on without being seen."""
+        """Whether this driver has launched the run or seen a step. Until then, an earlier driver may have signed a
+        removal whose side goes on without being seen."""
         self._lacking_since = math.inf
         self._removal: RemoveVoters | None = None
         self._sent_at = -math.inf
@@ -87,7 +92,7 @@ class QuorumRepair:
         return ""
 
     def _given_up(self, now: float, status: MeshStatus, losses: Losses) -> list[VoteStatus]:
-        """Return the members without which the others go on; none while it is better to wait."""
+        """Return the members to remove from a view without guests; none while it is better to wait."""
         members = (*status.votes, *status.non_voters)
         lost = _lost(members)
         if len(lost) == len(members):
@@ -105,6 +110,7 @@ class QuorumRepair:
         return len({stage for name, stage in losses.holders.items() if name not in gone}) == self._stages
 
     def _among_guests(self, status: MeshStatus, losses: Losses) -> list[VoteStatus]:
+        """Return the members to remove from a view with guests; none unless the rules of Paxos above allow it."""
         lost = _lost(status.votes)
         if not self._is_minority(status, lost):
             return []
@@ -122,6 +128,7 @@ class QuorumRepair:
         earlier = self._removal
         if earlier is None or earlier.view != status.committed_view:
             return True
+        # Within one view, only a removal of the same voters may be repeated.
         return {vote.peer_id for vote in lost} == earlier.voters.keys() & {vote.peer_id for vote in status.votes}
 
 

@@ -6,8 +6,12 @@
     the last member is warned ────it saves────────────┼──all leases end──> restart from the newest checkpoint
     no member is left ────────────────────────────────┘
 
-A node that Ray has declared dead may only be cut off, and its participants may train on. So a restart gets a new
-timeline and new participants only once the old ones have lost their leases.
+`Supervisor` calls `Recovery.handle` at each poll, and carries out the actions. A *holder* is a participant that has had
+a stage's state, a *founder* is one of a launch's first participants, and a *guest* has joined with a ticket.
+
+A node that Ray has declared dead may only be cut off, and its participants may train on. So each holds a *lease* from
+Ray's head, and takes no part in steps without it. A dead participant is *fenced* once its lease has certainly
+ended. A restart gets a new timeline and new participants only once all the old ones are fenced.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ FENCE_S = 1.1 * LEASE_S
 HUNG_S = 120.0
 """A participant that is silent for this long is ended, although Ray counts its node as alive."""
 STOP_S = 20.0
-"""The same once the run is being stopped for a restart."""
+"""Replaces `HUNG_S` once the run is being stopped for a restart."""
 REPEAT_S = 2.0
 """The time after which an order is sent again."""
 ENDED = (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED)
@@ -79,7 +83,8 @@ class Recovery:
         self._guests: frozenset[int] = frozenset()
         """The stages that members with tickets serve. This driver has not started those."""
         self._have_guests_quorum = False
-        """If so, they may go on unseen, since they need no lease. The driver then never restarts the run."""
+        """Whether the guests alone are a quorum. They may then go on unseen, since they need no lease, so the driver
+        never restarts the run."""
 
     @property
     def lost_stages(self) -> list[int]:
@@ -88,12 +93,13 @@ class Recovery:
         return [stage for stage in range(self._stages) if stage not in held]
 
     def handle(self, now: float, seen: Observation) -> Iterator[Action]:
-        """Yield what is due."""
+        """Update what is known from `seen`, and yield the actions that keep the run going or prepare its restart."""
         self._note(now, seen)
         self.may_grow = False
-        living = [one for one in seen.participants if one.name not in self._dead_since]
-        reasons = {one.end_reason for one in seen.participants if one.phase != RunPhase.FAILED} - {""}
-        if any(one.phase == RunPhase.FINISHED for one in seen.participants) or reasons - {RESTART}:
+        living = [state for state in seen.participants if state.name not in self._dead_since]
+        reasons = {state.end_reason for state in seen.participants if state.phase != RunPhase.FAILED} - {""}
+        # A run that has finished, or stops for another reason than a restart, needs no recovery.
+        if any(state.phase == RunPhase.FINISHED for state in seen.participants) or reasons - {RESTART}:
             self.why_restarting = ""
             return
         if RESTART in reasons and not self.why_restarting:
@@ -110,14 +116,17 @@ class Recovery:
             self._stop(now, why, save=save)
 
     def _keep_going(self, now: float, seen: Observation, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        """Forget fenced participants and kill hung ones. Then handle lost stages, or else a lost quorum."""
         if living:  # otherwise the driver has to see how the last ones have ended
-            yield from (Forget(one.name) for one in seen.participants if self._is_fenced(now, one.name))
-        yield from (Kill(one.name) for one in living if one.silent_s > HUNG_S)
+            yield from (Forget(state.name) for state in seen.participants if self._is_fenced(now, state.name))
+        yield from (Kill(state.name) for state in living if state.silent_s > HUNG_S)
         if self._waits_for_node(living):  # that may take hours, and a restart would not shorten it
             self._paused_since = math.inf
         can_replace = self._may_lose_stage and self._view > 0 and bool(self._holders) and not self._failure
         if (lost := self.lost_stages) and not can_replace:
-            yield from self._without_stages(now, lost, has_culprit=any(one.is_at_fault for one in seen.participants))
+            yield from self._without_stages(
+                now, lost, has_culprit=any(state.is_at_fault for state in seen.participants)
+            )
         elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
             self._stop(now, "A participant was lost before the first step", save=False)
         elif seen.status is not None and self._is_newest(seen.status, living):
@@ -125,52 +134,61 @@ class Recovery:
 
     def _is_newest(self, status: MeshStatus, living: Sequence[ParticipantState]) -> bool:
         """Whether no living participant knows a later view. Ray's head tells them of one that only the dead knew."""
-        newest = self._view if has_guests(status) else max((one.view for one in living), default=self._view)
+        newest = self._view if has_guests(status) else max((state.view for state in living), default=self._view)
         return status.committed_view >= max(1, newest)
 
     def _note(self, now: float, seen: Observation) -> None:
-        for one in seen.participants:
-            if one.name in self._dead_since:
+        """Update the holders, the dead, the newest view, and since when a loss has paused the run."""
+        for participant in seen.participants:
+            if participant.name in self._dead_since:
                 continue
-            is_founder = one.stage >= 0 and one.view <= 0
-            if one.is_member or (is_founder and self._view <= 0):
-                self._holders[one.name] = one.stage
-            elif self._holders.get(one.name, one.stage) != one.stage >= 0:  # it has moved, and fetches another stage
-                del self._holders[one.name]
-            if one.phase in ENDED or one.is_dead or one.node not in seen.nodes:
-                self._dead_since[one.name] = -math.inf if one.phase in ENDED else now
-                if (stage := self._holders.pop(one.name, None)) is not None and stage in self.lost_stages:
-                    self._failure = one.end_reason if one.phase == RunPhase.FAILED else ""
-        self._view = max([self._view, *(one.view for one in seen.participants)])
+            is_founder = participant.stage >= 0 and participant.view <= 0
+            if participant.is_member or (is_founder and self._view <= 0):
+                self._holders[participant.name] = participant.stage
+            elif participant.stage >= 0 and self._holders.get(participant.name, participant.stage) != participant.stage:
+                del self._holders[participant.name]  # it has moved, and fetches another stage
+            if participant.phase in ENDED or participant.is_dead or participant.node not in seen.nodes:
+                self._dead_since[participant.name] = -math.inf if participant.phase in ENDED else now
+                if (stage := self._holders.pop(participant.name, None)) is not None and stage in self.lost_stages:
+                    self._failure = participant.end_reason if participant.phase == RunPhase.FAILED else ""
+        self._view = max([self._view, *(participant.view for participant in seen.participants)])
         if (status := seen.status) is not None and status.committed_view > 0:
             has_lost = any(vote.lost for vote in status.votes) or bool(self._dead_since)
             is_paused = has_lost and (self._is_member_paused(seen) or lacks_quorum(status))
             self._paused_since = min(self._paused_since, now) if is_paused else math.inf
-            self._note_members(now, status, {one.name for one in seen.participants})
+            self._note_members(now, status, {participant.name for participant in seen.participants})
 
     def _note_members(self, now: float, status: MeshStatus, own: set[str]) -> None:
+        """Note the members that this driver has not started: guests, and those lost under an earlier driver."""
         members = (*status.votes, *status.non_voters)
         for member in members:
             if member.lost and not member.is_guest and member.name not in own:  # it has died under an earlier driver
                 self._dead_since.setdefault(member.name, now)
         guests = {member.name for member in members if member.is_guest and not member.lost}
-        self._guests = frozenset(one.stage for one in status.participants if one.name in guests)
+        self._guests = frozenset(state.stage for state in status.participants if state.name in guests)
         self._have_guests_quorum = sum(vote.is_guest for vote in status.votes) >= status.quorum
 
     def _is_fenced(self, now: float, name: str) -> bool:
         return now - self._dead_since.get(name, math.inf) >= FENCE_S
 
     def _is_member_paused(self, seen: Observation) -> bool:
-        """Only the leader says that a stage is missing, and the status may be another member's."""
-        members = (one for one in seen.participants if one.is_member and one.name not in self._dead_since)
-        return any(one.phase == RunPhase.PAUSED and one.view == self._view for one in members)
+        """Whether any living member of the newest view reports a pause.
+
+        Only the leader says that a stage is missing, and `seen.status` may be another member's.
+        """
+        members = (state for state in seen.participants if state.is_member and state.name not in self._dead_since)
+        return any(state.phase == RunPhase.PAUSED and state.view == self._view for state in members)
 
     def _waits_for_node(self, living: Sequence[ParticipantState]) -> bool:
         """Whether a stage is lost, and the participants are too few for a restart to bring it back."""
         return bool(self.lost_stages) and len(living) < self._stages - len(self._guests)
 
     def _without_stages(self, now: float, lost: Sequence[int], *, has_culprit: bool) -> Iterator[Action]:
-        """An error that has begun with one participant may be that of its node, such as a broken GPU."""
+        """Restart or fail a run whose `lost` stages cannot be given to newcomers.
+
+        `has_culprit`: the error has begun with one participant. It may then be that of its node, such as a broken GPU,
+        so a restart is worth trying.
+        """
         stages = ", ".join(map(str, lost))
         if self._failure and has_culprit and self._may_lose_stage and self._view > 0:
             self._is_error = True
@@ -183,8 +201,9 @@ class Recovery:
             yield Fail(f"all replicas of stage {stages} are lost, and train.on_stage_lost=stop ends the run")
 
     def _restore_quorum(self, now: float, status: MeshStatus, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        """Remove lost voters, or begin a restart if the run has been paused too long or no removal can help."""
         fenced = frozenset(name for name in self._dead_since if self._is_fenced(now, name))
-        losses = Losses({one.name: one for one in living}, frozenset(self._dead_since), fenced, self._holders)
+        losses = Losses({state.name: state for state in living}, frozenset(self._dead_since), fenced, self._holders)
         if now - self._paused_since > self._stuck_s and self._dead_since:
             self._stop(now, "The remaining participants cannot continue", save=True)
         elif why := self._quorum.why_hopeless(status, losses):
@@ -193,6 +212,7 @@ class Recovery:
             yield from self._quorum.handle(now, status, losses)
 
     def _stop(self, now: float, why: str, *, save: bool) -> None:
+        """Begin to stop the run for a restart, unless the guests could go on by themselves."""
         if not self._have_guests_quorum:
             self.why_restarting = why
             self._saves = save
@@ -200,13 +220,13 @@ class Recovery:
 
     def _finish_stop(self, now: float, living: Sequence[ParticipantState]) -> Iterator[Action]:
         """Wait for the members that save. Then end the rest, and wait for the leases of those that do not answer."""
-        savers = [one for one in living if self._saves and one.is_member and one.silent_s < STOP_S]
+        savers = [state for state in living if self._saves and state.is_member and state.silent_s < STOP_S]
         if not savers:
             self._saves = False
             self._stop_ends_by = min(self._stop_ends_by, now + STOP_S)
-        yield from (Kill(one.name) for one in living if now > self._stop_ends_by or one.silent_s >= STOP_S)
+        yield from (Kill(state.name) for state in living if now > self._stop_ends_by or state.silent_s >= STOP_S)
         if living and now - self._sent_at >= REPEAT_S:  # a process that restarts forgets that it was asked
             self._sent_at = now
-            yield StopForRestart(tuple(one.name for one in savers or living), self._saves)
+            yield StopForRestart(tuple(state.name for state in savers or living), self._saves)
         if not living and all(self._is_fenced(now, name) for name in self._dead_since):
             yield Restart(self.why_restarting, self._is_error)

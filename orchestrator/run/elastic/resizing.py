@@ -1,9 +1,12 @@
 """Decides when a run with too few nodes goes on in fewer stages, and when it takes more stages again. Pure.
 
-Waiting for a node is like renting skis, and a smaller layout like buying them. Each second of waiting costs the
-training that the smaller layout would have done. The detour costs its launches and the steps that it repeats. Without
-any knowledge, it is best to wait until both are equal, which never costs more than twice the better choice. The waits
-that the run has seen move that moment.
+`Layouts` feeds `Resizing` with times and room, and asks its `should_` methods. Each change of the layout needs a new
+*launch*: all participants stop, and new ones start from a checkpoint.
+
+This is the ski-rental problem: waiting is like renting, and a smaller layout like buying. Each second of waiting costs
+the training that the smaller layout would have done. The detour costs its launches and the steps that it repeats.
+Without any knowledge, it is best to wait until both are equal, which never costs more than twice the better choice. The
+waits that the run has seen move that moment.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class Resizing:
     def __init__(self, stages: int, launch_s: float) -> None:
         self._full_stages = stages
         self.size = Size(stages, 1.0)
-        """That of the newest launch."""
+        """The layout of the newest launch."""
         self._launch_s = launch_s
         self._stop_s = 0.0
         self._launched_at: float | None = None
@@ -80,7 +83,7 @@ class Resizing:
         self._pays_off_at = -math.inf
         """When the last change to more stages will have saved what it has cost."""
         self._flaps = 0
-        """The changes to more stages, in a row, whose nodes were gone before that."""
+        """How many changes to more stages in a row have lost their nodes before they had paid off."""
 
     @property
     def relaunch_s(self) -> float:
@@ -93,24 +96,24 @@ class Resizing:
         return self._launched_at is None
 
     def launched(self, now: float, size: Size) -> None:
-        """Participants are being started."""
+        """Record that participants are being started in the layout `size`."""
         self.size = size
         self._launched_at = now
         self._has_given_up = False
         self._larger_since = math.inf
 
     def trained(self, now: float, step_s: float) -> None:
-        """A step was committed, and a usual one takes this long."""
+        """Measure the launch's duration at its first committed step, without the `step_s` that a usual step takes."""
         if self._launched_at is not None:
             self._launch_s = max(0.0, now - self._launched_at - step_s)
             self._launched_at = None
 
     def stopped(self, seconds: float) -> None:
-        """A launch has taken this long to stop, and to bring its checkpoint to safety."""
+        """Record how long a launch has taken to stop, and to bring its checkpoint to safety."""
         self._stop_s = seconds
 
     def note_room(self, now: float, places: int) -> None:
-        """Take the number of participants that the cluster has room for, with those that the run has."""
+        """Record when a lack of room begins or ends. `places` counts the participants that fit, with the run's own."""
         for stages in [stages for stages in self._short_since if stages <= places]:
             self._waits.append(now - self._short_since.pop(stages))
         if places < self.size.stages and self.size.stages not in self._short_since:
@@ -127,22 +130,28 @@ class Resizing:
 
         `repeated_s` is the time of the steps that it would repeat, and that a newcomer would not.
         """
+        # The cost in seconds at speed 1: the launch of `smaller`, the launch back, and the repeated steps.
+        # Each second of waiting forgoes `smaller.speed` such seconds, so the quotient is the break-even wait.
         cost_s = 2 * self.relaunch_s + repeated_s * self.size.speed
         self._has_given_up = self._has_waited_enough(now, cost_s / smaller.speed)
         return self._has_given_up
 
     def should_launch(self, now: float, smaller: Size) -> bool:
-        """Return the same for a run without participants. It needs one launch anyway, so only the return is extra."""
+        """Return whether a run without participants should launch `smaller` instead of waiting for more room.
+
+        It needs one launch anyway, so only the later launch back to more stages counts as a cost.
+        """
         if self._has_given_up or smaller.stages >= self.size.stages:
             return True
         return self._has_waited_enough(now, self.relaunch_s / smaller.speed)
 
     def _has_waited_enough(self, now: float, break_even_s: float) -> bool:
+        """Whether to stop waiting: at `break_even_s`, unless enough longer waits predict the rest of this one."""
         waited_s = self.waited_s(now)
-        rests = [wait_s - waited_s for wait_s in self._waits if wait_s > waited_s]
-        if len(rests) < MIN_WAITS:
+        remaining_waits = [wait_s - waited_s for wait_s in self._waits if wait_s > waited_s]
+        if len(remaining_waits) < MIN_WAITS:
             return waited_s >= break_even_s
-        return statistics.median(rests) > break_even_s or waited_s >= PATIENCE * break_even_s
+        return statistics.median(remaining_waits) > break_even_s or waited_s >= PATIENCE * break_even_s
 
     def should_grow(self, now: float, best: Size | None, remaining_s: float) -> bool:
         """Return whether a run that trains in fewer stages should save and stop, so that `best` is launched.
@@ -158,7 +167,10 @@ class Resizing:
         if not self.has_trained or remaining_s < MIN_PROFIT * payback_s:
             return False
         # Short of the user's layout, further nodes may be about to come, and would cost another change.
-        doubts = self._flaps + (best.stages < self._full_stages)
+        doubts = self._flaps
+        if best.stages < self._full_stages:
+            doubts += 1
+        # The new nodes have to stay for `calm_s` first, which doubles with each further doubt.
         calm_s = min(MAX_CALM_S, payback_s * 2 ** min(doubts - 1, 16)) if doubts else 0.0
         if now - self._larger_since < calm_s:
             return False

@@ -1,4 +1,8 @@
-"""The configs with which a driver starts its run again, when the participants cannot go on."""
+"""Builds the config with which a driver starts its run again, when the participants cannot go on.
+
+After a `RestartNeededError`, the driver calls `Restarts.next` for the checkpoint and the timeline of the next *launch*
+(one start of all participants). `Supervisor` then uses `fitted` to choose as many replicas as the cluster has room for.
+"""
 
 from __future__ import annotations
 
@@ -83,13 +87,14 @@ class Restarts:
                 time.sleep(STORE_RETRY_S)
         commit = start.checkpoint.first_commit
         status = self._telemetry.newest_status
-        names = () if status is None else tuple(one.name for one in status.participants)
+        names = () if status is None else tuple(participant.name for participant in status.participants)
         self._telemetry.report(RunRestarted(str(cause), commit, max(0, reached - commit), names))
         return start
 
     def _check_progress(self, cause: RestartNeededError, *, has_advanced: bool) -> None:
+        """Raise RunFailedError if restarting is pointless, because the launches do not reach a new step."""
         self._fruitless = 0 if has_advanced else self._fruitless + 1
-        if cause.is_error and not has_advanced:  # it is the training's own, and not that of a node
+        if cause.is_error and not has_advanced:  # the error is the training's own, and not that of a node
             raise RunFailedError(str(cause))
         if self._fruitless > MAX_FRUITLESS:
             raise RunFailedError(
@@ -98,10 +103,10 @@ class Restarts:
             )
 
     def _with_checkpoint(self, ended: RunConfig, timeline: int) -> RunConfig:
-        """Raises StoreError."""
+        """Return `ended` with the newest checkpoint, and an unused timeline from `timeline` on. Raises StoreError."""
         rules = ended.checkpoint
         saved = catalog(Store.open(rules.url)) if rules.url else []
-        timeline = max([timeline, *(one.id.timeline + 1 for one in saved)])
+        timeline = max([timeline, *(entry.id.timeline + 1 for entry in saved)])
         start = replace(ended, checkpoint=replace(rules, first_timeline=timeline, is_restart=True))
         if not _has_later_checkpoint(saved, rules):
             return start  # with the same checkpoint, and the same skipped samples
@@ -115,9 +120,12 @@ class Restarts:
 
 
 def _has_later_checkpoint(saved: Sequence[CatalogEntry], launch: CheckpointConfig) -> bool:
-    """Whether a launch has written one. If it has begun without any, returning nodes may also have brought one."""
+    """Whether the store has a good checkpoint from this launch's timelines.
+
+    If the launch has begun without a checkpoint, any counts, since returning nodes may have brought one.
+    """
     oldest = 0 if launch.resumed is None else launch.first_timeline
-    return any(one.state is CheckpointState.GOOD and one.id.timeline >= oldest for one in saved)
+    return any(entry.state is CheckpointState.GOOD and entry.id.timeline >= oldest for entry in saved)
 
 
 def resolved_again(

@@ -1,4 +1,8 @@
-"""The layouts with fewer stages in which a run may go on: which ones it allows, their speed, and whether they fit."""
+"""The layouts with fewer stages in which a run may go on: which ones it allows, their speed, and whether they fit.
+
+`Layouts` uses them when the cluster has too few nodes for the *full* layout, which the user has asked for. The config
+of a smaller layout keeps the user's settings in `checkpoint.full_layout`, so that the run can return to them.
+"""
 
 from __future__ import annotations
 

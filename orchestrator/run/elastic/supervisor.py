@@ -1,4 +1,12 @@
-"""Shows `Recovery` and `Growth` the Ray cluster and the driver's participants, and carries out what they decide."""
+"""Keeps a run training while nodes come and go: observes the Ray cluster, and carries out what the policies decide.
+
+Each `poll` builds an `Observation` of the nodes and the participants. `Growth` then decides where to start or dismiss
+participants, `Recovery` when to remove voters or to restart, and `Layouts` when to change the number of stages.
+
+A *launch* is one start of all participants, so each restart begins a new one. Between two launches the driver calls
+`launch_ended` and `wait_for_room`. *Room* is the free CPUs and GPUs for a participant. `Holds` reserves room that the
+run will need, and `Demand` asks Ray's autoscaler for more.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +80,7 @@ from orchestrator.telemetry.telemetry import Telemetry
 NODES_INTERVAL_S = 0.5
 """The time between two looks at Ray's nodes. A run that lacks room looks after each round of polls."""
 SETTLING_INTERVAL_S = 0.1
-"""The same while the room of participants that have ended passes to the driver, or from the driver to new ones."""
+"""The shorter interval while reserved room passes from ended participants to the driver, or on to new ones."""
 RELEASE_S = 2.0
 """The time that Ray has to show room that was given back."""
 ANSWERING_S = 2.0
@@ -124,23 +132,23 @@ class Supervisor:
         """The config of this driver's newest launch, with what it had to change to fit the memory."""
         self._raylets = RayletProbe()
         self._machines: list[Machine] = []
-        """With the room that is held for the run."""
+        """The cluster's machines at the last look. The room that is held for the run counts as free."""
         self._head = HeadProbe()
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
-        """The participants without room, and since when."""
+        """The number of participants without room, and since when it has had that value."""
         self._told_lacking = 0
         self._newcomers: Newcomers | None = None
         self._most_replicas = self._growth.replicas
-        """Of the next restart."""
+        """The most replicas that a stage may have at the next restart."""
         self._run_id = config.run_id
         self._actor_ids: set[str] = set()
-        """Of all participants that it has polled."""
+        """Ray's ids of all participants that were ever polled, for `clear_head`."""
         self._note = DriverNote(config.run_id)
         self._note.clear()  # of an earlier run with this id
 
     def launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
-        """Do what the launcher's `launch` does. Whatever keeps a restart from starting raises LaunchFailedError."""
+        """Start the participants of `config`. Whatever keeps a restart from starting raises LaunchFailedError."""
         tell = self._telemetry.report
         self._release_holds()
         self._launched = config
@@ -179,7 +187,7 @@ class Supervisor:
         self._machines = []
 
     def begin(self, config: RunConfig, report: ReportOpener, *, has_attached: bool) -> None:
-        """The participants of a launch are in the driver's list."""
+        """Begin to supervise a launch. Call it once its participants are in the driver's list."""
         self._config = config
         self._note.set_waiting("")
         self._newcomers = Newcomers(self._launched or config, report, self._started)
@@ -188,7 +196,7 @@ class Supervisor:
         self._update_remark()
         self._looked_at = 0.0
         self._status: MeshStatus | None = None
-        if has_attached:  # whoever has not answered counts as dead, so it must be
+        if has_attached:  # an actor that has not answered counts as dead, so make sure that it is
             known = {participant.spec.name for participant in self._started}
             for name, actor in RunConnection(config.run_id, "", "").actors().items():
                 if name not in known:
@@ -201,15 +209,17 @@ class Supervisor:
         """
         assert self._newcomers is not None
         now = time.monotonic()
-        self._actor_ids.update(one.launched.actor._actor_id.hex() for one in polled)
-        if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
+        self._actor_ids.update(participant.launched.actor._actor_id.hex() for participant in polled)
+        if not self._looked_at and any(
+            participant.answer is None and participant.phase != "lost" for participant in polled
+        ):
             return False  # after attaching, nothing is known of them yet
         is_new_look = self._growth.lacking > 0 or now - self._looked_at >= NODES_INTERVAL_S
         if is_new_look:
             self._take_machines(self._head.machines(may_be_old=bool(self._looked_at)))
             self._looked_at = now
         self._status = status or self._status
-        events = [event for one in polled for event in one.events]
+        events = [event for participant in polled for event in participant.events]
         seen = Observation(self._nodes(), self._states(polled, now), status, events)
         self._report_silent_nodes(seen, polled)
         for event, node in self._newcomers.news():
@@ -230,17 +240,17 @@ class Supervisor:
             self._stopping_since = self._stopping_since or now
         return bool(self._recovery.why_restarting)
 
-    def _take_machines(self, found: Sequence[Machine]) -> None:
-        self._holds.refresh({machine.node_id for machine in self._usable(found)})
-        self._machines = self._holds.available(found)
+    def _take_machines(self, cluster: Sequence[Machine]) -> None:
+        self._holds.refresh({machine.node_id for machine in self._usable(cluster)})
+        self._machines = self._holds.available(cluster)
 
-    def _usable(self, found: Sequence[Machine]) -> list[Machine]:
+    def _usable(self, cluster: Sequence[Machine]) -> list[Machine]:
         avoided = self._growth.avoided
-        return [machine for machine in found if machine.node_id not in avoided and not machine.is_draining]
+        return [machine for machine in cluster if machine.node_id not in avoided and not machine.is_draining]
 
     def _vacated(self, seen: Observation) -> list[Machine]:
         """Return the usable machines with the room that a new launch would have."""
-        present = {one.name for one in seen.participants if not is_absent(one)}
+        present = {state.name for state in seen.participants if not is_absent(state)}
         by_node = {machine.node_id: machine for machine in self._usable(self._machines)}
         for spec in [participant.spec for participant in self._started]:
             if spec.name in present and spec.node in by_node:
@@ -252,9 +262,9 @@ class Supervisor:
         assert self._newcomers is not None
         layouts = self._layouts
         layouts.note_step(now, self._telemetry.newest)
-        self._silent = {one.name for one in seen.participants if one.is_dead or one.silent_s > ANSWERING_S}
-        members = {one.name for one in seen.participants if one.is_member}
-        self._memory.note([one for one in self._started if one.spec.name in members], seen.nodes)
+        self._silent = {state.name for state in seen.participants if state.is_dead or state.silent_s > ANSWERING_S}
+        members = {state.name for state in seen.participants if state.is_member}
+        self._memory.note([launched for launched in self._started if launched.spec.name in members], seen.nodes)
         if self._recovery.why_restarting or self._newcomers.under_way:
             return
         nodes = self._vacated(seen)
@@ -267,7 +277,7 @@ class Supervisor:
                 self._recovery.restart(now, why, save=False)
         elif layouts.is_smaller and status.phase == RunPhase.TRAINING:
             # Without an answer from each stage, the last checkpoint might not be completed.
-            can_save = all(one.name not in self._silent or one.is_dead for one in seen.participants)
+            can_save = all(state.name not in self._silent or state.is_dead for state in seen.participants)
             if can_save and (why := layouts.why_grow(now, nodes, status, self._growth.replicas)):
                 self._recovery.restart(now, why, save=True)
         self._update_remark()
@@ -286,38 +296,43 @@ class Supervisor:
     def _hold_idle_nodes(self, seen: Observation) -> None:
         """Keep the nodes that the run will need, but has no use for yet."""
         assert self._newcomers is not None
-        living = [one for one in seen.participants if not one.is_dead and one.node in seen.nodes]
-        busy = {one.node for one in living} | {start.node for start in self._newcomers.under_way}
-        present = sum(not is_absent(one) for one in living)
+        living = [state for state in seen.participants if not state.is_dead and state.node in seen.nodes]
+        busy = {state.node for state in living} | {start.node for start in self._newcomers.under_way}
+        present = sum(not is_absent(state) for state in living)
         idle = [machine for machine in self._usable(self._machines) if machine.node_id not in busy]
         self._holds.fill(idle, self._needs, self._growth.wanted - present)
 
     def _nodes(self) -> dict[str, NodeState]:
-        return {one.node_id: NodeState(_name(one), one.room_for(self._needs)) for one in self._machines}
+        return {node.node_id: NodeState(_name(node), node.room_for(self._needs)) for node in self._machines}
 
     def _states(self, polled: Sequence[PolledParticipant], now: float) -> list[ParticipantState]:
-        """Return what is known of each participant, with the answer of its raylet if it owes one itself."""
-        states = [_state(one, now) for one in polled]
+        """Return the state of each participant. For a silent one, probe Ray's process on its node (the raylet)."""
+        states = [_state(participant, now) for participant in polled]
         raylets = {machine.node_id: machine.raylet for machine in self._machines}
-        missed = {one.node: raylets[one.node] for one in states if one.silent_s and one.node in raylets}
+        missed = {state.node: raylets[state.node] for state in states if state.silent_s and state.node in raylets}
         errors = self._raylets.errors(missed)
         return [
             replace(
-                one,
-                is_node_off=one.silent_s > 0 and errors.get(one.node) == grpc.StatusCode.UNAVAILABLE,
-                is_node_silent=one.silent_s > 0 and errors.get(one.node) == grpc.StatusCode.DEADLINE_EXCEEDED,
+                state,
+                is_node_off=state.silent_s > 0 and errors.get(state.node) == grpc.StatusCode.UNAVAILABLE,
+                is_node_silent=state.silent_s > 0 and errors.get(state.node) == grpc.StatusCode.DEADLINE_EXCEEDED,
             )
-            for one in states
+            for state in states
         ]
 
     def _report_silent_nodes(self, seen: Observation, polled: Sequence[PolledParticipant]) -> None:
-        """Tell some participants. Each checks for itself, and gossip spreads the verdict."""
-        missed = [one for one in seen.participants if 0 < one.silent_s < REPORTED_S]
-        if names := [one.name for one in missed if one.is_node_off or one.is_node_silent or one.node not in seen.nodes]:
-            for witness in [one for one in polled if one.is_answering][:WITNESSES]:
+        """Tell a few participants who is on a silent node. Each checks for itself, and gossip spreads the verdict."""
+        missed = [participant for participant in seen.participants if 0 < participant.silent_s < REPORTED_S]
+        if names := [
+            participant.name
+            for participant in missed
+            if participant.is_node_off or participant.is_node_silent or participant.node not in seen.nodes
+        ]:
+            for witness in [participant for participant in polled if participant.is_answering][:WITNESSES]:
                 witness.launched.actor.nodes_silent.remote(names)
 
     def _tell_of_room(self, now: float) -> None:
+        """Report the number of participants without room, once it has stayed the same for `SMALLER_S`."""
         lacking = self._growth.lacking
         if lacking != self._lacking[0]:
             self._lacking = (lacking, now)
@@ -328,16 +343,25 @@ class Supervisor:
 
     def _carry_out(self, action: Action, polled: Sequence[PolledParticipant]) -> None:
         assert self._newcomers is not None
-        by_name = {one.launched.spec.name: one.launched for one in polled}
-        answering = [one.launched for one in polled if one.is_answering and one.phase in ("training", "paused")]
+        by_name = {participant.launched.spec.name: participant.launched for participant in polled}
+        answering = [
+            participant.launched
+            for participant in polled
+            if participant.is_answering and participant.phase in ("training", "paused")
+        ]
         match action:
             case RunEvent():
                 self._telemetry.report(action)
             case Start(node):
                 # A name must be new to the mesh, and an earlier driver may have given out the same ones.
-                taken = {*by_name, *(one.name for one in (self._status.participants if self._status else ()))}
+                in_mesh = self._status.participants if self._status else ()
+                taken = {*by_name, *(member.name for member in in_mesh)}
                 self._holds.release(node)
-                guides = {one.launched: one.answer.stage for one in polled if one.answer and one.launched in answering}
+                guides = {
+                    participant.launched: participant.answer.stage
+                    for participant in polled
+                    if participant.answer and participant.launched in answering
+                }
                 self._newcomers.start(action, self._nodes()[node].name, taken, guides)
             case Dismiss(name):
                 by_name[name].actor.leave.remote("another participant has taken its place")
@@ -348,12 +372,15 @@ class Supervisor:
                 threading.Thread(target=end_participants, args=([by_name[name]],), daemon=True).start()
             case RemoveVoters(view, voters):
                 run_id = self._config.run_id
-                send_removal(Owner.load(owner_folder(run_id)), run_id, view, voters, [one.actor for one in answering])
+                send_removal(
+                    Owner.load(owner_folder(run_id)), run_id, view, voters, [launched.actor for launched in answering]
+                )
             case StopForRestart(names, save):
                 self._newcomers.close()
                 for name in names:
                     by_name[name].actor.stop.remote(RESTART, save=save)
             case Restart(why, is_error):
+                # An error before a smaller layout's first step is blamed on that layout, not on the training.
                 is_of_layout = is_error and self._layouts.give_up_untried()
                 raise RestartNeededError(why, is_error=is_error and not is_of_layout)
             case Fail(why):
@@ -362,7 +389,10 @@ class Supervisor:
                 self._recovery.restart(time.monotonic(), why, save=False)
 
     def launch_ended(self, config: RunConfig, *, has_begun: bool) -> None:
-        """A restart follows. After a launch that has failed, it has fewer replicas, and in the end other nodes."""
+        """Prepare for a restart, and hold the room of the participants that are about to end.
+
+        If the launch has failed to begin, the next one gets half the replicas; with only one left, it gets other nodes.
+        """
         if self._newcomers is not None:
             self._newcomers.close()
         self._note.set_waiting("starting again")
@@ -463,7 +493,7 @@ class Supervisor:
 
 
 def _name(machine: Machine) -> str:
-    """Several nodes may share a host, and the dashboard shows the beginning of each id."""
+    """Return a node's name with the start of its id, as the dashboard shows it. Several nodes may share a host."""
     return f"{machine.node_id[:6]} ({machine.name})"
 
 

@@ -1,4 +1,9 @@
-"""The actor on the driver's node that fills the driver's folder, and lets other nodes read it."""
+"""The actor on the driver's node that fills the driver's folder, and lets other nodes read it.
+
+Without a shared store, participants write each checkpoint to their nodes' own disks. The *mirror* polls them, and
+copies every new checkpoint into the *driver's folder*, `checkpoint.url`. Each *launch* (one start of all participants)
+has its own mirror. A *claim* is a record in the store that keeps other runs from writing there while it is renewed.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ from orchestrator.run.mirror.disks import Disk, ParticipantDisk, live_nodes, par
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
-"""The time between two questions to the participants, and the time that they have to answer."""
+"""The time between two polls of the participants, and their timeout."""
 RETRY_S = 5.0
 """The time until a checkpoint that has not arrived is tried again."""
 DRIVER_LEASE_S = 30.0
@@ -51,8 +56,8 @@ class CheckpointMirror:
     """Copies each checkpoint of one launch from the participants' disks to `checkpoint.url`.
 
     It is detached like the participants, because `ray job stop` kills the driver before the last checkpoint is written.
-    A driver that lives ends it, and takes what is left on the nodes. Otherwise it renews the store's claim, and does
-    that itself once the participants have ended.
+    A driver that lives ends the mirror, and collects what is left on the nodes. Without a driver, the mirror renews the
+    store's claim, and collects the rest itself once the participants have ended.
 
     Args:
         rules: the run's settings. If `url` is no folder, the actor only lets others read `resume`.
@@ -78,13 +83,13 @@ class CheckpointMirror:
         return function(*arguments)
 
     def progress(self, *, is_driver: bool = False) -> MirrorProgress:
-        """Return how far it has come. The driver calls this every few seconds, to show that it lives."""
+        """Return the mirror's progress. The driver calls this every few seconds, to show that it lives."""
         if is_driver:
             self._driver_at = time.monotonic()
         return self._progress
 
     def forget_driver(self) -> None:
-        """Go on alone without waiting for the driver's lease, since it is about to end."""
+        """Treat the driver as dead at once, without waiting for `DRIVER_LEASE_S`. It is about to end."""
         self._driver_at = -math.inf
 
     def catch_up(self) -> None:
@@ -101,6 +106,7 @@ class CheckpointMirror:
         return time.monotonic() - self._driver_at < DRIVER_LEASE_S
 
     def _follow(self) -> None:
+        """Copy new checkpoints while the driver or a participant lives. Then copy the rest, and end this actor."""
         while self._has_driver or participant_actors(self._run):
             time.sleep(POLL_S)
             try:
@@ -116,12 +122,13 @@ class CheckpointMirror:
             ray.kill(self._me, no_restart=True)
 
     def _bring_news(self) -> None:
+        """Copy if the participants have a new checkpoint, or if a retry is due."""
         if self._origin is None:
             return
         with self._copying:
-            disks, found = self._poll(POLL_S)
-            if found - self._tried or (self._retry_at is not None and time.monotonic() >= self._retry_at):
-                self._tried = found
+            disks, checkpoints = self._poll(POLL_S)
+            if checkpoints - self._tried or (self._retry_at is not None and time.monotonic() >= self._retry_at):
+                self._tried = checkpoints
                 self._bring(disks)
 
     def _poll(self, timeout_s: float) -> tuple[list[Disk], set[str]]:
@@ -149,6 +156,7 @@ class CheckpointMirror:
             self._check_not_taken(store)
             copies.bring(self._rules, lambda: bool(self._poll(POLL_S)[1] - self._tried))
             newest = max({*self._tried, *(id.folder for id in copies.ids)}, default="")
+            # Retry only if the newest checkpoint is still missing, and living participants may yet supply it.
             if not newest or store.exists(f"{newest}/{MANIFEST}") or not participants:
                 self._retry_at = None
         except StoreError as error:

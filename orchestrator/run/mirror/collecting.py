@@ -1,4 +1,9 @@
-"""Brings into the driver's folder what launches that have ended have left on the nodes, and then deletes it there."""
+"""Brings into the driver's folder what launches that have ended have left on the nodes, and then deletes it there.
+
+Without a shared store, checkpoints lie on the nodes' own disks, and the mirror (`actor.py`) copies them to the driver's
+folder. A *launch* is one start of all participants, and `checkpoint.copies` names its files on the nodes. The driver
+calls `collect_checkpoints` when it ends a launch. `collect_before_start` recovers what an earlier command has left.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ from orchestrator.run.mirror.disks import Disk, live_nodes, participant_actors
 
 
 def may_keep_on_nodes(config: RunConfig) -> bool:
-    """Whether this is a plain run, on a cluster that may have other nodes.
+    """Whether checkpoints may stay on the nodes: only in a plain run, on a cluster that may have other nodes.
 
     Trustees, other sites and the contributors of an open run need a common store.
     """
@@ -140,17 +145,17 @@ def has_later_step(config: RunConfig, nodes: Iterable[Disk]) -> bool:
 
 
 def _launches(config: RunConfig, nodes: Iterable[Disk], notify: Callable[[str], None]) -> list[LaunchCopies]:
-    """Return the copies that are meant for the run's folder, or for any of those among which it will choose."""
+    """Return the copies of each launch that wrote for the run's folder, or for any folder that it may yet choose."""
     models = Path(config.telemetry.output) / MODELS
-    named = own_folder(config)
-    found: dict[str, list[Source]] = {}
-    for source in find_sources([named] if named else [str(path) for path in models.glob("*/")], nodes):
+    folder = own_folder(config)
+    sources_by_launch: dict[str, list[Source]] = {}
+    for source in find_sources([folder] if folder else [str(path) for path in models.glob("*/")], nodes):
         origin = source.copies.origin
-        if origin == named or (not named and Path(origin).parent == models):
-            found.setdefault(source.copies.name, []).append(source)
+        if origin == folder or (not folder and Path(origin).parent == models):
+            sources_by_launch.setdefault(source.copies.name, []).append(source)
     return [
         LaunchCopies(sources, sources[0].copies.origin, CopyLines(sources[0].copies.origin, notify))
-        for sources in found.values()
+        for sources in sources_by_launch.values()
     ]
 
 
@@ -167,12 +172,13 @@ def _is_left_over(copies: LaunchCopies, config: RunConfig, notify: Callable[[str
 
 
 def _is_of_training(copies: LaunchCopies, config: RunConfig) -> bool:
+    """Whether the newest copy, if there is one, comes from the training that `config` describes."""
     newest = copies.newest()
     return newest is None or (bool(saved_settings(newest)) and is_same_training(newest, config))
 
 
 def _take_over(copies: LaunchCopies, config: RunConfig, notify: Callable[[str], None]) -> Manifest | None:
-    """Return the newest checkpoint that has arrived, if any. Raises StoreError."""
+    """Move an earlier launch's checkpoints to its folder, and return the newest, if any. Raises StoreError."""
     if copies.is_overtaken():
         copies.delete()
         return None

@@ -1,4 +1,8 @@
-"""Starts, finds, awaits and ends the `CheckpointMirror` of a launch. The process has to be connected to Ray."""
+"""Starts, finds, awaits and ends the `CheckpointMirror` of a launch. The process has to be connected to Ray.
+
+The *mirror* (`actor.py`) copies checkpoints from the nodes' disks to the driver's folder. Each launch, which is one
+start of all participants, has its own, and finds it by the name in `checkpoint.copies`.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,7 @@ class CopyLines:
         self._told_at = time.monotonic()
 
     def __call__(self, count: int) -> None:
-        """Count these bytes."""
+        """Add `count` bytes, and report the total at most every `LINE_INTERVAL_S`."""
         self._bytes += count
         if time.monotonic() - self._told_at > LINE_INTERVAL_S:
             self._told_at = time.monotonic()

@@ -1,4 +1,9 @@
-"""Copies checkpoints from the disks of nodes into the driver's folder: file by file, verified, the manifest last."""
+"""Copies checkpoints from the disks of nodes into the driver's folder: file by file, verified, the manifest last.
+
+Without a shared store, participants keep checkpoints on their nodes' own disks. Those files are the *copies* of a
+*launch* (one start of all participants). A checkpoint is *whole* if each of its data files is on some disk that
+answers. The mirror (`actor.py`) calls `LaunchCopies.bring` during a run, and `collecting.py` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -91,12 +96,13 @@ class LaunchCopies:
 
     def newest_whole(self) -> Manifest | None:
         """Return the manifest of the newest checkpoint of which all files can be had. Raises StoreError."""
-        return next((one for one in map(self.manifest, self.ids) if one is not None and self._is_whole(one)), None)
+        manifests = map(self.manifest, self.ids)
+        return next((manifest for manifest in manifests if manifest is not None and self._is_whole(manifest)), None)
 
     def is_overtaken(self) -> bool:
         """Whether a later run has got further in the store, without knowing of these copies. Raises StoreError.
 
-        They may then have a higher timeline, and would displace its model.
+        The copies may then have a higher timeline, and would displace that run's model.
         """
         own = self.newest()
         stored = self._newest_stored()
@@ -106,7 +112,7 @@ class LaunchCopies:
 
     def _newest_stored(self) -> Manifest | None:
         undamaged = (CheckpointState.GOOD, CheckpointState.DIVERGED)
-        return next((one.manifest for one in catalog(self.store) if one.state in undamaged), None)
+        return next((entry.manifest for entry in catalog(self.store) if entry.state in undamaged), None)
 
     def bring(
         self, rules: CheckpointConfig, has_newer: Callable[[], bool] = lambda: False, *, deletes: bool = True
@@ -123,10 +129,12 @@ class LaunchCopies:
         write_marks(store, sorted(marks - stored_marks(store)))
         policy = RetentionPolicy.of(rules)
         lacking = [id for id in self.ids if not store.exists(id.manifest) or inspect(store, id).problems]
-        whole = [one for one in map(self.manifest, lacking) if one is not None and self._is_whole(one)]
+        whole = [
+            manifest for manifest in map(self.manifest, lacking) if manifest is not None and self._is_whole(manifest)
+        ]
         brought: list[Manifest] = []
         for manifest in whole:
-            entries = [one for one in recent_catalog(store, policy) if one.id != manifest.id]
+            entries = [entry for entry in recent_catalog(store, policy) if entry.id != manifest.id]
             entries.append(CatalogEntry(manifest.id, CheckpointState.GOOD, manifest))
             keep_last = 1 if brought and has_newer() else policy.keep_last
             is_outdated = manifest.id in outdated(entries, replace(policy, keep_last=keep_last), time.time())
@@ -146,10 +154,13 @@ class LaunchCopies:
     def _is_whole(self, manifest: Manifest) -> bool:
         """Whether each data file is on a node, or has arrived before its node was lost."""
         id = manifest.id
-        paths = {path for one in manifest.stages for part in one.parts for path in data_files(id, one.stage, part)}
+        paths = {
+            path for stage in manifest.stages for part in stage.parts for path in data_files(id, stage.stage, part)
+        }
         return not paths - self._files - self.store.files(id.folder).keys()
 
     def _clean_up(self, rules: CheckpointConfig, brought: Manifest) -> None:
+        """Delete older checkpoints that can no longer be completed, and those that the retention rules do not keep."""
         store = self.store
         with contextlib.suppress(StoreError):  # the next checkpoint tries again
             for id in checkpoint_ids(store):
@@ -158,12 +169,12 @@ class LaunchCopies:
             clean_up_run(store, rules, brought.run, time.time(), ())
 
     def _copy(self, manifest: Manifest) -> None:
-        """Raises IncompleteError if a file cannot be had, and StoreError."""
+        """Copy one checkpoint, its manifest last. Raises IncompleteError if a file cannot be had, and StoreError."""
         store = self.store
         id = manifest.id
         self._call_all(pin, id.folder)
         store.delete([id.manifest])
-        data: dict[str, Callable[[bytes], bool]] = {}
+        verifiers: dict[str, Callable[[bytes], bool]] = {}
         for stage in manifest.stages:
             folder = id.stage(stage.stage)
             if stage.dcp is not None:
@@ -174,11 +185,12 @@ class LaunchCopies:
                 self._copy_file(path, path, partial(_has_hash, part.index))
                 index = load_index(store, id, stage.stage, part)
                 for path, file in zip(data_files(id, stage.stage, part), index.files, strict=True):
-                    data[path] = partial(_has_blocks, file, index.block_bytes)
+                    verifiers[path] = partial(_has_blocks, file, index.block_bytes)
         threads = ThreadPoolExecutor(FILES_AT_ONCE, thread_name_prefix="mirror")
         try:
-            paths = sorted(data, key=lambda path: path.rpartition("-")[2])  # by number, so all nodes are read at once
-            list(threads.map(self._take_data, paths, map(data.__getitem__, paths)))
+            # Sorted by the files' numbers, so that all nodes are read at once.
+            paths = sorted(verifiers, key=lambda path: path.rpartition("-")[2])
+            list(threads.map(self._take_data, paths, map(verifiers.__getitem__, paths)))
         finally:
             threads.shutdown(cancel_futures=True)
         if missing := missing_files(store, manifest):
@@ -190,10 +202,12 @@ class LaunchCopies:
             self._copy_file(path, path, is_right)
 
     def _link(self, path: str) -> bool:
-        """Take a file that is on the store's own disk without copying it. Its participant has verified it there."""
+        """Hard-link a file from the store's own disk, and return success. Its participant has verified it there."""
         target = Path(self.store.local_path(path))
         for source in self._sources:
-            for file in files_of(source.copies.folder, path) if isinstance(source.disk, OwnDisk) else ():
+            if not isinstance(source.disk, OwnDisk):
+                continue
+            for file in files_of(source.copies.folder, path):
                 with contextlib.suppress(OSError):  # it is there already, or the file system has no hard links
                     os.link(file, target)
                     fsync_folder(target.parent)
@@ -202,7 +216,10 @@ class LaunchCopies:
         return False
 
     def _copy_file(self, path: str, target: str, is_right: Callable[[bytes], bool]) -> None:
-        """A file that an earlier attempt has brought stays. Raises IncompleteError, StoreError."""
+        """Store the first copy of `path` that `is_right` accepts as `target`. Raises IncompleteError, StoreError.
+
+        A good file that an earlier attempt has brought is kept.
+        """
         if self.store.exists(target) and is_right(data := self.store.fetch(target)):
             self._progress(len(data))
             return
@@ -216,7 +233,9 @@ class LaunchCopies:
     def _contents(self, path: str) -> Iterator[bytes]:
         """Yield the content of each copy of a file."""
         for source in self._sources:
-            for number in itertools.count() if path in source.copies.files else ():
+            if path not in source.copies.files:
+                continue
+            for number in itertools.count():
                 if source.disk in self._failed:
                     break
                 try:
@@ -229,14 +248,15 @@ class LaunchCopies:
                 yield data
 
     def _call_all(self, function: Callable[..., None], *arguments: str) -> None:
+        """Call a function on the folder of each source, and mark the disks that do not answer as failed."""
         sources = [source for source in self._sources if source.disk not in self._failed]
-        done = results({one: one.disk.submit(function, one.copies.folder, *arguments) for one in sources})
+        done = results({source: source.disk.submit(function, source.copies.folder, *arguments) for source in sources})
         self._failed |= {source.disk for source in sources if source not in done}
 
     def delete_if_replaced(self) -> None:
         """Delete the copies, unless they have a manifest that is newer than the store's. Raises StoreError.
 
-        Its missing files may be on a node that is away.
+        The files that such a newer checkpoint lacks may be on a node that is away.
         """
         stored = self._newest_stored()
         if not self.ids or (stored is not None and self.ids[0] <= stored.id):

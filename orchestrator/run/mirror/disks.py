@@ -1,4 +1,8 @@
-"""The disks of a Ray cluster, on which the functions of `node_folders.py` are called. Any of them may be dead."""
+"""The disks of a Ray cluster, on which the functions of `node_folders.py` are called. Any of them may be dead.
+
+A `Disk` runs a function where its files are: in this process, in a participant's actor, or as a Ray task on a node. So
+the code that copies checkpoints treats all three alike.
+"""
 
 from __future__ import annotations
 
@@ -86,11 +90,11 @@ def participant_actors(run_id: str) -> list[str]:
 def results[Key](calls: Mapping[Key, Future[Any]], timeout_s: float = ANSWER_S) -> dict[Key, Any]:
     """Return the results of the calls that succeed in time."""
     wait(calls.values(), timeout_s)
-    found = {}
+    succeeded = {}
     for key, call in calls.items():
         with contextlib.suppress(*FAILURES):
-            found[key] = call.result(0)
-    return found
+            succeeded[key] = call.result(0)
+    return succeeded
 
 
 def ask_all(disks: Iterable[Disk], function: Callable[..., Any], *arguments: Any) -> dict[Disk, Any]:
