@@ -1,4 +1,9 @@
-"""What a change of settings would do to a run, for its owner to see before signing it. Pure functions."""
+"""What a change of settings would do to a run, for its owner to see before signing it. Pure functions.
+
+Settings can be changed while a run trains, as with `tessera set`. `effect_of` lists each value before and after, and
+names the *jumps*: changes so large that they may ruin the run. A `Steering` is the run's config with its changes so
+far, and a `Mix` is the weighted sources of its data.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +28,15 @@ from sharding.plan.steering import (
 RATE_FACTOR = 2.0
 """A learning rate that rises or falls by more than this factor is a large jump."""
 SIZE_FACTOR = 4.0
-"""The same for the size of a step and the length of a round, from this factor on."""
+"""A change of the step's size or the round's length by this factor or more is a jump. So is a run this much longer."""
 REST_SHARE = 0.5
-"""A change that leaves less than this share of the remaining steps, or of the mix of data, is one, too."""
+"""A change that keeps less than this share of the remaining steps, or of the mix of data, is a jump."""
 SAMPLED_STEPS = 16
 
 
 @dataclass(frozen=True)
 class Effect:
-    """A change as its owner is told it."""
+    """The description of a change for the run's owner."""
 
     lines: list[str]
     """Each value before and after."""
@@ -75,17 +80,18 @@ def effect_of(before: Steering, change: Change, first_mix: Mix, first_interval: 
         jumps.append(f"the highest learning rate {_jump(*peaks)}")
     elif later := _later_jump(before, after, change.step):
         jumps.append(later)
-    rest = before.total_steps - change.step
-    new_rest = after.total_steps - change.step
-    if new_rest < REST_SHARE * rest or after.total_steps >= SIZE_FACTOR * before.total_steps:
-        jumps.append(f"the run ends after {new_rest:,} more steps, and not after {rest:,}")
+    remaining = before.total_steps - change.step
+    new_remaining = after.total_steps - change.step
+    if new_remaining < REST_SHARE * remaining or after.total_steps >= SIZE_FACTOR * before.total_steps:
+        jumps.append(f"the run ends after {new_remaining:,} more steps, and not after {remaining:,}")
     return Effect(lines, jumps)
 
 
 def described_return(values: Mapping[str, Any]) -> str:
     """Return where an order to go back leads, for people."""
     skipped = values.get(SKIP_STEPS, 0)
-    skip = f", and skips the samples of {skipped:,} {'step' if skipped == 1 else 'steps'} there" if skipped else ""
+    unit = "step" if skipped == 1 else "steps"
+    skip = f", and skips the samples of {skipped:,} {unit} there" if skipped else ""
     return f"the checkpoint of step {values[GO_BACK]}{skip}"
 
 
@@ -125,6 +131,8 @@ def _mix(mix: Any) -> str:
 
 
 def _jump(old: float, new: float) -> str:
+    """Describe a change from `old` to `new` as a percentage or a factor."""
     if new < old:
-        return f"falls by {min(99.9, 100 * (1 - new / old)) if new else 100:.3g} %"
+        percent = min(99.9, 100 * (1 - new / old)) if new else 100  # only a fall to 0 may read as 100 %
+        return f"falls by {percent:.3g} %"
     return f"rises to {new / old:,.1f} times its value".replace(".0 ", " ") if old else "rises from 0"

@@ -1,4 +1,8 @@
-"""How commands reach a driver that has no participants, as while it waits for nodes: through Ray's key-value store."""
+"""How commands reach a driver that has no participants, as while it waits for nodes: through Ray's key-value store.
+
+Commands such as `tessera status` and `tessera stop` usually talk to participants. When there are none, the driver's
+`Supervisor` writes there what it is doing, and reads whether a user has asked it to stop.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,6 @@ class DriverNote:
         return bool(internal_kv._internal_kv_exists(self._stop_key, namespace=NAMESPACE))
 
     def clear(self) -> None:
-        """Forget all of it."""
+        """Delete all entries of this run."""
         for key in (self._waiting_key, self._since_key, self._layout_key, self._stop_key):
             internal_kv._internal_kv_del(key, namespace=NAMESPACE)

@@ -1,7 +1,12 @@
 """Lets a change by `tessera set` outlive a stop that comes before its checkpoint, and keeps it listed after resumes.
 
-The owner's machine has a journal for each checkpoint store. After a resume, her driver signs again what the checkpoint
-lacks. The voters decide that like any other change, so all sites begin with the same config, and the records have it.
+A run that resumes from an earlier checkpoint would otherwise lose the change. So the machine of the run's owner keeps a
+journal for each checkpoint store (`ChangeJournal`). After a resume, the owner's driver (`ChangeKeeper`) signs again
+what the checkpoint lacks. The voters decide that like any other change, so all sites begin with the same config, and
+the records have it.
+
+A *start* is the run's first launch, or any resume or restart. A value is *due* while the owner has ordered it and the
+voters of this start have not decided it.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ LOCK_S = 5.0
 MAX_LISTED = 2000
 """The oldest changes of earlier starts are forgotten beyond this many."""
 REREAD_LOOKS = 5
-"""The driver reads the journal at every so many statuses, since `tessera set` writes it, too."""
+"""The driver rereads the journal after this many statuses, since `tessera set` writes it, too."""
 
 
 @dataclass(frozen=True)
@@ -48,19 +53,20 @@ class Notes:
     """The content of a journal."""
 
     start: str = ""
-    """Stands for the start of the run that has written last."""
+    """Identifies the start of the run that has written last."""
     configured: dict[str, Any] = field(default_factory=dict)
     """The values of the changeable settings in that start's config."""
     has_checkpoint: bool = False
     earlier: list[KeptChange] = field(default_factory=list)
     """The changes before the checkpoint with which that start has begun."""
     current: list[KeptChange] = field(default_factory=list)
+    """The changes that this start has decided."""
     due: dict[str, Any] = field(default_factory=dict)
     """The values that the owner has given, and that this start has not decided yet."""
     due_since: int = 0
     """The number of the owner's changes that this start had decided by then."""
     founders: str = ""
-    """Stands for the first participants of that start. A start that has saved nothing is repeated with other ones."""
+    """Identifies the first participants of that start. A start that has saved nothing is repeated with others."""
 
 
 _NOTES = TypeAdapter(Notes)
@@ -141,6 +147,7 @@ class ChangeJournal:
 
     @contextlib.contextmanager
     def _edited(self, status: MeshStatus) -> Iterator[Notes]:
+        """Lock the journal, yield it updated from `status`, and write it back if it has changed."""
         if not self._config.checkpoint.url:
             yield Notes()
             return
@@ -153,6 +160,7 @@ class ChangeJournal:
                 write_atomic(self._path, _NOTES.dump_json(notes).decode())
 
     def _updated(self, stored: Notes, status: MeshStatus) -> Notes:
+        """Return the journal with the changes that `status` shows as decided, which are then no longer due."""
         start = f"{status.run_id} {status.authority} {status.config_hash}"
         has_other_founders = bool(self._founders and stored.founders) and self._founders != stored.founders
         notes = self._resumed(stored, start) if stored.start != start or has_other_founders else stored
@@ -173,7 +181,7 @@ class ChangeJournal:
         )
 
     def _resumed(self, stored: Notes, start: str) -> Notes:
-        """Return the journal with which a new start begins."""
+        """Return the journal with which a new start begins. The changes that its checkpoint lacks become due again."""
         config = self._config
         checkpoint = config.checkpoint
         configured = _configured(config)
@@ -236,7 +244,7 @@ class ChangeKeeper:
         self._has_failed = False
 
     def look(self, status: MeshStatus) -> ChangeOrder | None:
-        """Take a status, about once a second; return an order that the driver has to give its participants."""
+        """Update the journal from a status, about once a second. Return the order for what is due, if anything is."""
         if not status.config_hash:
             return None
         self._looks += 1
@@ -256,7 +264,7 @@ class ChangeKeeper:
             self._has_failed = True
             self._due = {}  # it may have been decided meanwhile
             return
-        if due and self._looks == 1:  # of later ones, `tessera set` tells its user
+        if due and self._looks == 1:  # what becomes due later is reported by `tessera set` itself
             self._notify(f"This change by `tessera set` is not in force yet, and is given again: {described(due)}")
         self._has_failed = False
         self._due = due

@@ -1,4 +1,9 @@
-"""Connecting to a run that is under way, through any of its participants, and giving it the orders of its owner."""
+"""Connecting to a run that is under way, through any of its participants, and giving it the orders of its owner.
+
+Commands such as `tessera status` and `tessera stop` call `connect`, which finds the run's Ray cluster. `RunConnection`
+then calls the participants' actors by name, without the driver. The *owner* holds the run's signing key, and an *order*
+is a signed request on which the voters decide.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ POLL_S = 1.0
 ANSWER_S = 10.0
 """Time that the participant which has answered last has for a status request, and then all others together."""
 SHORT_ANSWER_S = 1.0
-"""Time that all participants have for what a status can do without."""
+"""The timeout for optional details of a status."""
 
 
 class DriverWaitsError(ConfigError):
@@ -105,7 +110,7 @@ class RunConnection:
 
         try:
             return DriverNote(self.run_id).layout() if ray.is_initialized() else ""
-        except ray.exceptions.RayError:  # as above
+        except ray.exceptions.RayError:  # a local cluster ends right after its run
             return ""
 
     def stop_driver(self) -> None:
@@ -161,13 +166,16 @@ class RunConnection:
         return {name: address for name, address in self._ask_all("listen_in_lan", ANSWER_S).items() if address}
 
     def _ask_all(self, method: str, timeout_s: float) -> dict[str, Any]:
-        """Return name -> answer of those that answer in time."""
+        """Call a method of all participants, and return name -> answer for those that answer in time."""
         import ray
 
         actors = self.actors().items()
         names = {getattr(actor, method).remote(): name for name, actor in actors}
+        if not names:
+            return {}
+        ready, _ = ray.wait(list(names), num_returns=len(names), timeout=timeout_s)
         answers = {}
-        for call in ray.wait(list(names), num_returns=len(names), timeout=timeout_s)[0] if names else ():
+        for call in ready:
             with contextlib.suppress(ray.exceptions.RayError):
                 answers[names[call]] = ray.get(call)
         return answers
@@ -190,11 +198,11 @@ class RunConnection:
         names = {path.split("/")[3]: path for path in paths if _is_mesh_actor(path, self.run_id)}
         if self._via:
             names = {self._via: names[self.checked(self._via, names)]}
-        found: dict[str, Any] = {}
+        handles: dict[str, Any] = {}
         for name, path in sorted(names.items()):
             with contextlib.suppress(ValueError):  # it ended after it was listed
-                found[name] = ray.get_actor(path, namespace=NAMESPACE)
-        return found
+                handles[name] = ray.get_actor(path, namespace=NAMESPACE)
+        return handles
 
     def checked(self, name: str, existing: dict[str, Any]) -> str:
         """Return `name`. Raises ConfigError, which lists the existing participants, if it is not one of them."""
@@ -220,7 +228,7 @@ def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = 
     Args:
         run_id: id of the run.
         folder: with the owner's key; empty for the folder in which the run created it.
-        what: only the owner can do, for the message.
+        what: the action that only the owner may take, for the message.
         status: of the run. With it, the key of another owner is refused, which participants would only ignore.
     """
     try:

@@ -1,4 +1,9 @@
-"""Turns the arguments of `tessera set` into the settings that the owner signs. Voters check only that signature."""
+"""Turns the arguments of `tessera set` into the settings that the owner signs. Voters check only that signature.
+
+So all validation has to happen here, on the owner's machine. `given_values` parses the arguments. `ordered_settings`
+checks them against the running run, and returns the JSON that is signed. Settings that count steps may be relative:
+`+N`, or `now` for `+0`. A *mix* is the weighted sources of the training data.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,7 @@ def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> 
 
     A reference to another setting gets its value in the `current` config of the run.
     """
-    given: dict[str, Any] = {}
+    absolute: dict[str, Any] = {}
     relative: dict[str, Any] = {}
     values_now = values_by_key(current or RunConfig())
     mix = [dataclasses.asdict(entry) for entry in values_now["data.mix"]]
@@ -75,13 +80,13 @@ def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> 
         elif text.startswith("{") and _PLUS_IN_SECTION.search(text):
             raise ConfigError("Give a value with a plus as an argument of its own, such as train.steps=+5000.")
         else:
-            given |= {name: plain[name] for name in from_argument(argument)}
-    config = typed(given)
+            absolute |= {name: plain[name] for name in from_argument(argument)}
+    config = typed(absolute)
     if config.train.auto_steps:
         raise ConfigError("train.steps needs a number here, or +N for N more steps.")
-    if fixed := [key for key in given if key not in _ORDERED]:
+    if fixed := [key for key in absolute if key not in _ORDERED]:
         raise ConfigError(f"{fixed[0]} cannot change while a run trains. These can: {', '.join(STEERABLE)}.")
-    values = {key: getattr(getattr(config, key.partition(".")[0]), key.partition(".")[2]) for key in given}
+    values = {key: getattr(getattr(config, key.partition(".")[0]), key.partition(".")[2]) for key in absolute}
     return values | relative
 
 
@@ -137,6 +142,7 @@ def _schedule_table(after: StepSettings) -> dict[str, Any]:
 
 
 def _check(config: RunConfig, members: int, after: StepSettings) -> None:
+    """Raise ConfigError if a run with this many members cannot go on with the settings `after`."""
     if after.optimizer.schedule != config.optimizer.schedule:
         check_name("schedule", after.optimizer.schedule, "")
     decay_start = after.optimizer.decay_start
@@ -163,27 +169,28 @@ def _check(config: RunConfig, members: int, after: StepSettings) -> None:
 
 def opened_mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str], None]) -> Mix:
     """Return the entries of a mix with their fingerprints, after reading each source here. Raises ValueError."""
-    if not sources or any(one.source in ("", NO_CORPUS) for one in sources):
+    if not sources or any(mixed.source in ("", NO_CORPUS) for mixed in sources):
         raise ConfigError("data.mix needs its sources, as in 'data.mix=[{source: web, weight: 3}, {source: code}]'.")
     if shared_settings_of(config).get("data.source") != NO_CORPUS:  # otherwise only founders read the data
         for extension in CONFIG_EXTENSIONS.all():
             extension.check_added_sources(config, [entry.source for entry in sources])
     opener = OpenTokens(config.data, config.train)
     mix: Mix = []
-    for one in with_absolute_paths(
-        dataclasses.replace(config, data=dataclasses.replace(config.data, mix=list(sources)))
-    ).data.mix:
-        if "://" in one.source and shareable(one.source) != one.source:
+    with_new_mix = dataclasses.replace(config, data=dataclasses.replace(config.data, mix=list(sources)))
+    for mixed in with_absolute_paths(with_new_mix).data.mix:
+        if "://" in mixed.source and shareable(mixed.source) != mixed.source:
             raise ConfigError("data.mix: all members would see the credentials in this URL. Leave them out.")
-        entry = {"source": one.source, "weight": one.weight} | ({"field": one.field} if one.field else {})
-        say(f"Reading {one.source} ...")
-        check_complete(DataConfig(one.source))
+        entry = {"source": mixed.source, "weight": mixed.weight} | ({"field": mixed.field} if mixed.field else {})
+        say(f"Reading {mixed.source} ...")
+        check_complete(DataConfig(mixed.source))
         tokens = opener.added_source(entry)
         if tokens.description.tokenizer != config.data.tokenizer_hash:
-            raise ConfigError(f"data.mix: '{one.source}' has the ids of another tokenizer than the run.")
-        if not kind_of_run(config).trusts_members and "://" in one.source and not covers_blocks(identity(tokens)):
-            raise ConfigError(f"data.mix: contributors could not check '{one.source}'. Use `tessera tokenize` on it.")
-        if twin := next((other for other in mix if other["fingerprint"] == identity(tokens)), None):
-            raise ConfigError(f"data.mix: '{twin['source']}' and '{one.source}' have the same data. Name it once.")
+            raise ConfigError(f"data.mix: '{mixed.source}' has the ids of another tokenizer than the run.")
+        if not kind_of_run(config).trusts_members and "://" in mixed.source and not covers_blocks(identity(tokens)):
+            raise ConfigError(f"data.mix: contributors could not check '{mixed.source}'. Use `tessera tokenize` on it.")
+        if duplicate := next((other for other in mix if other["fingerprint"] == identity(tokens)), None):
+            raise ConfigError(
+                f"data.mix: '{duplicate['source']}' and '{mixed.source}' have the same data. Name it once."
+            )
         mix.append(entry | {"fingerprint": identity(tokens)})
     return mix

@@ -1,7 +1,7 @@
-"""Tries an all-reduce between the cards of this machine, and measures their bus.
+"""Tries an all-reduce between the GPUs of this machine, and measures their bus, for `device_proof.py`.
 
-Behind an IOMMU or with PCIe's access control services (ACS), direct transfers between cards can hang, crawl or arrive
-damaged, although each card works alone. NCCL can go through the main memory instead. Each card gets a process of its
+Behind an IOMMU or with PCIe's access control services (ACS), direct transfers between GPUs can hang, crawl or arrive
+damaged, although each GPU works alone. NCCL can go through the main memory instead. Each GPU gets a process of its
 own, as in a run, so a transfer that hangs can be ended.
 """
 
@@ -29,7 +29,7 @@ MESSAGE_BYTES = 128 << 20
 """The size of one all-reduce. It is large enough for the latency not to count."""
 REPEATS = 5
 START_S = 120.0
-"""The time that the processes have to import torch and to fill their cards."""
+"""The time that the processes have to import torch and to fill their GPUs."""
 DEADLINE_S = 45.0
 """The time that they then have to connect and to finish all transfers."""
 EXIT_S = 10.0
@@ -46,7 +46,7 @@ class Bus:
     """The bus bandwidth in Gbit/s, for each direction; 0 if there is none to be measured."""
     problem: str = ""
     is_broken: bool = False
-    """Whether transfers hang, fail or arrive damaged. Other problems, such as a full card, may pass."""
+    """Whether transfers hang, fail or arrive damaged. Other problems, such as a full GPU, may pass."""
     needs_host: bool = False
     """Whether only direct transfers have the problem. `gbps` is then that of the way through the main memory."""
 
@@ -74,7 +74,7 @@ def bus_gbps(nbytes: int, seconds: float, ranks: int) -> float:
 
 
 def try_bus(cards: int) -> Bus:
-    """Measure the bus between the first `cards` cards. If it fails or crawls, try again without direct transfers."""
+    """Measure the bus between the first `cards` GPUs. If it fails or crawls, try again without direct transfers."""
     direct = measure_bus(cards, {})
     is_suspect = direct.is_broken or 0 < direct.gbps < SLOW_GBPS
     if not is_suspect or os.environ.get(NO_DIRECT_TRANSFERS) == "1":
@@ -99,9 +99,9 @@ def measure_bus(cards: int, variables: dict[str, str], device: str = "cuda") -> 
             for rank in range(cards):
                 pipe, writer = context.Pipe(duplex=False)
                 pipes.append(stack.enter_context(pipe))
-                own = variables | only_card(card_id(rank))
-                given = (rank, cards, str(folder / "rendezvous"), device, MESSAGE_BYTES, own, writer)
-                process = context.Process(target=_rank, args=given, daemon=True)
+                environment = variables | only_card(card_id(rank))
+                arguments = (rank, cards, str(folder / "rendezvous"), device, MESSAGE_BYTES, environment, writer)
+                process = context.Process(target=_rank, args=arguments, daemon=True)
                 with writer:
                     process.start()
                 stack.callback(process.join, EXIT_S)
@@ -116,7 +116,7 @@ def measure_bus(cards: int, variables: dict[str, str], device: str = "cuda") -> 
 
 
 def _reports(pipes: Sequence[Connection], timeout_s: float, late: _TrialError) -> list[float]:
-    """Return the next number of each rank. Raises the first error of one, or `late`."""
+    """Return the next number from each rank. Raises the first error that a rank sends, or `late` on a timeout."""
     deadline = time.monotonic() + timeout_s
     waiting = list(pipes)
     numbers = []
@@ -139,7 +139,7 @@ def _reports(pipes: Sequence[Connection], timeout_s: float, late: _TrialError) -
 def _rank(
     rank: int, ranks: int, rendezvous: str, device: str, nbytes: int, variables: dict[str, str], output: Connection
 ) -> None:
-    """Report 0 when the card is ready, and then the seconds of one all-reduce."""
+    """Report 0 when the GPU is ready, and then the seconds of one all-reduce."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the command ends this process
     os.dup2(2, 1)  # libraries must not print into the command's JSON
     os.environ.update(variables)

@@ -1,4 +1,9 @@
-"""Runs the checks of a machine, for `tessera doctor` and before it joins, and prints what they find."""
+"""Runs the checks of a machine, for `tessera doctor` and before it joins, and prints what they find.
+
+Each check yields `Finding`s. `examine` runs all of them for `tessera doctor`: first those of this machine, then those
+of the network to a run's participants. The `check_before_` functions run the quick ones before a machine hosts or
+joins. A `Greeter` has the certificate from a ticket, with which it can connect to participants as a joiner would.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +74,10 @@ def examine(
                     yield from check_line(invited_greeter(config), address)
         return
     greeted = greet_all(greeter, known)
-    accepting = [one.about for one in greeted if one.level is Level.GOOD]
-    for one in greeted:  # one participant is enough to join
-        yield dataclasses.replace(one, level=Level.WARNING) if accepting and one.about not in accepting else one
+    accepting = [finding.about for finding in greeted if finding.level is Level.GOOD]
+    for finding in greeted:  # one participant is enough to join
+        is_dispensable = accepting and finding.about not in accepting
+        yield dataclasses.replace(finding, level=Level.WARNING) if is_dispensable else finding
     if not accepting:
         for explain in _WITHOUT_PARTICIPANTS.all():
             yield from explain(config, known, greeter)
@@ -89,27 +95,27 @@ def warn_of_unused_proxies(setting: str) -> None:
     """Write a line to the standard error for each proxy variable that is ignored. `setting` is that of `mesh.proxy`."""
     if means_no_proxy(setting):
         return
-    for one in check_proxy_variables():
-        sys.stderr.write(f"tessera: warning: {one.text}. {one.remedy}.\n")
+    for finding in check_proxy_variables():
+        sys.stderr.write(f"tessera: warning: {finding.text}. {finding.remedy}.\n")
 
 
 def check_before_hosting(config: RunConfig, console: Console) -> None:
     """Print what Windows has to allow for the host's ports. Raises ConfigError for a wrong GPU."""
-    for one in _check_windows(config):
-        if one.level is not Level.GOOD:
-            _say(one, console)
+    for finding in _check_windows(config):
+        if finding.level is not Level.GOOD:
+            _say(finding, console)
     check_own_devices(config, console)
 
 
 def check_before_joining(config: RunConfig, console: Console) -> None:
     """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
     windows = _check_windows(config)
-    for one in (*check_packages(), *windows, *check_memory(), *check_shared_memory(config), *check_open_files()):
-        if one.level is not Level.GOOD:
-            _say(one, console)
-    for one in check_folders(config):
-        if one.level is Level.PROBLEM:
-            raise ConfigError(f"This machine cannot join: {one.text}. {one.remedy}.")
+    for finding in (*check_packages(), *windows, *check_memory(), *check_shared_memory(config), *check_open_files()):
+        if finding.level is not Level.GOOD:
+            _say(finding, console)
+    for finding in check_folders(config):
+        if finding.level is Level.PROBLEM:
+            raise ConfigError(f"This machine cannot join: {finding.text}. {finding.remedy}.")
     check_own_devices(config, console)
 
 
@@ -117,14 +123,16 @@ def show_connection(greeter: Greeter, accepting: Sequence[str], console: Console
     """Measure clock, router and rates against the participants at these addresses; print rates and warnings."""
     speed = measure_speed(greeter, accepting)
     rates = check_speed(dataclasses.replace(speed, loss=None)) if speed else ()  # the test itself causes some loss
-    for one in (*check_path(observe(greeter, accepting)), *rates):
-        if one.level is not Level.GOOD or one.about == "rates":
-            _say(one, console)
+    for finding in (*check_path(observe(greeter, accepting)), *rates):
+        if finding.level is not Level.GOOD or finding.about == "rates":
+            _say(finding, console)
 
 
-def _say(one: Finding, console: Console) -> None:
-    text = f"Warning ({one.about}): {one.text}. {one.remedy}." if one.remedy else f"{one.about.title()}: {one.text}."
-    console.print(text)
+def _say(finding: Finding, console: Console) -> None:
+    if finding.remedy:
+        console.print(f"Warning ({finding.about}): {finding.text}. {finding.remedy}.")
+    else:
+        console.print(f"{finding.about.title()}: {finding.text}.")
 
 
 def show_findings(
@@ -145,19 +153,19 @@ def show_findings(
         greeter: whoever has a ticket, to ask the participants of its run whether they accept it.
         as_json: print JSON instead of a table.
         console: for the table.
-        measured: with a ticket, those of the addresses to which the line is measured. Without one, all are.
+        measured: with a ticket, those of the addresses to which the bandwidth is measured. Without one, all are.
         further: findings of the caller's own checks, which come last.
     """
     findings = [*examine(config, addresses, greeter, measured), *further]
     if as_json:
-        sys.stdout.write(json.dumps([dataclasses.asdict(one) for one in findings], indent=1) + "\n")
+        sys.stdout.write(json.dumps([dataclasses.asdict(finding) for finding in findings], indent=1) + "\n")
     else:
         table = Table.grid(padding=(0, 2))
-        for one in findings:
-            text = Text.assemble(one.text, (f"\n{one.remedy}." if one.remedy else "", "dim"))
-            table.add_row(Text(one.level.value, COLOURS[one.level]), one.about, text)
+        for finding in findings:
+            text = Text.assemble(finding.text, (f"\n{finding.remedy}." if finding.remedy else "", "dim"))
+            table.add_row(Text(finding.level.value, COLOURS[finding.level]), finding.about, text)
         console.print(table)
-    return int(any(one.level is Level.PROBLEM for one in findings))
+    return int(any(finding.level is Level.PROBLEM for finding in findings))
 
 
 def _check_windows(config: RunConfig) -> Iterator[Finding]:

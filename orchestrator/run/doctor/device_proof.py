@@ -1,7 +1,7 @@
 """`tessera doctor --device`, and its short form before a machine takes part: does a device compute what a CPU does?
 
-The trials run in two child processes. So a driver that crashes or hangs is reported, and the command keeps neither
-torch nor any of the GPU's memory.
+A *trial* is a small computation from `device_trials.py`, which one child process runs on the device and another on the
+CPU. So a GPU driver that crashes or hangs is reported, and the command keeps neither torch nor any of the GPU's memory.
 """
 
 from __future__ import annotations
@@ -55,22 +55,22 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
     results = []
     if not as_json:
         console.print("Comparing this machine's device with its CPU. This takes a few minutes.")
-    for one in chain(results_of(local, FULL), _bus_results(local)):
-        results.append(one)
+    for result in chain(results_of(local, FULL), _bus_results(local)):
+        results.append(result)
         if not as_json:
-            console.print(f"{one.verdict:8} {one.name:21} {one}")
-            if "bus_gbps" in one.measured:
+            console.print(f"{result.verdict:8} {result.name:21} {result}")
+            if "bus_gbps" in result.measured:
                 console.print("For this machine in the participants file of `tessera plan`:")
-                console.print(f"  gpus: {one.measured['cards']}")
-                console.print(f"  bus_gbps: {one.measured['bus_gbps']:g}")
+                console.print(f"  gpus: {result.measured['cards']}")
+                console.print(f"  bus_gbps: {result.measured['bus_gbps']:g}")
     driver = find_driver()
-    passed = not any(one.wrong or one.error for one in results)
+    passed = not any(result.wrong or result.error for result in results)
     report = {
         "passed": passed,
         "versions": version_line(),
         "system": f"{'WSL' if is_wsl() else platform.system()} {platform.machine()} {platform.mac_ver()[0]}".strip(),
         "nvidia_driver": driver.version if driver else None,
-        "trials": [_reported(one) for one in results],
+        "trials": [_reported(result) for result in results],
     }
     text = json.dumps(report, indent=1) + "\n"
     if as_json:
@@ -88,7 +88,7 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
 
 
 def _bus_results(local: LocalConfig) -> Iterator[TrialResult]:
-    """Try the bus between the cards of one participant, or between all of them. One card has no such trial."""
+    """Try the bus between the GPUs of one participant, or between all of them. A single GPU has no such trial."""
     cards = _card_count() if local.wants_cards else 0
     if cards < 2:
         return
@@ -109,29 +109,29 @@ def _card_count() -> int:
 
 
 def _reported(result: TrialResult) -> dict[str, object]:
-    return {"verdict": result.verdict} | {name: one for name, one in asdict(result).items() if name != "unusable"}
+    return {"verdict": result.verdict} | {name: value for name, value in asdict(result).items() if name != "unusable"}
 
 
 def check_own_devices(config: RunConfig, console: Console) -> None:
     """Run the short form on each GPU that will compute, and try their bus. Raises DeviceError if one is unusable.
 
-    Any other error is only a warning: it may pass, as when a game fills the card, and in a run it harms nobody else.
+    Any other error is only a warning: it may pass, as when a game fills the GPU, and in a run it harms nobody else.
     """
     local = config.local
     if local.device != "mps" and not (local.wants_cards and may_have_cards()):
         return
     cards = local.world_size
     console.print(f"Comparing this machine's {'GPU' if cards == 1 else f'{cards} GPUs'} with its CPU ...")
-    names = (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4"))
+    names = (*SHORT, "LoRA on 4 bits") if config.model.frozen == "nf4" else SHORT
     for results in results_of_each(local, names, cards):
-        if unusable := next((one.unusable for one in results if one.unusable), ""):
+        if unusable := next((result.unusable for result in results if result.unusable), ""):
             raise DeviceError(f"This machine does not take part, because {unusable}.")
-        if wrong := next((one for one in results if one.wrong), None):
+        if wrong := next((result for result in results if result.wrong), None):
             raise DeviceError(
                 f"This machine's GPU computes wrongly ({wrong.name}, {wrong}), so it does not take part: run "
                 "`tessera doctor --device` for a report, or add local.device=cpu."
             )
-        if failed := next((one for one in results if one.error), None):
+        if failed := next((result for result in results if result.error), None):
             text = f"Warning (devices): the GPU could not be checked: {failed.error}."
             console.print(text)
     if local.world_size > 1 and _card_count() >= local.world_size:
@@ -169,7 +169,7 @@ def results_of(local: LocalConfig, names: Sequence[str]) -> Iterator[TrialResult
 
 
 def results_of_each(local: LocalConfig, names: Sequence[str], cards: int) -> list[list[TrialResult]]:
-    """Return the same for each of the first GPUs. They are tried side by side, so eight take no longer than one."""
+    """Return the trials' results for each of the first `cards` GPUs. They run side by side, to save time."""
     with ExitStack() as stack:
         running = [stack.enter_context(_running_trials(local, names, card)) for card in range(cards)]
         return [list(results) for results in running]
@@ -177,13 +177,15 @@ def results_of_each(local: LocalConfig, names: Sequence[str], cards: int) -> lis
 
 @contextmanager
 def _running_trials(local: LocalConfig, names: Sequence[str], card: int) -> Iterator[Iterator[TrialResult]]:
+    """Start the two processes of one GPU's trials, yield an iterator of their results, and kill both at the end."""
     context = multiprocessing.get_context("spawn")
     deadline = time.monotonic() + TIMEOUT_S
-    # A card that torch cannot use must fail, and not pass as a CPU.
+    # A GPU that torch cannot use must fail, and not pass as a CPU.
     device = "cuda" if local.device == "auto" and has_nvidia_gpu() else local.device
     tested = LocalConfig(device=device, threads=local.threads, offload="none" if local.offload == "none" else "cpu")
     with ExitStack() as stack:
         results, writer = map(stack.enter_context, context.Pipe(duplex=False))
+        # The two processes talk through a pipe of their own. Only the tested one reports to this process.
         sides = zip((LocalConfig(device="cpu"), tested), context.Pipe(), (None, writer), strict=True)
         for settings, partner, output in sides:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tessera-device-")))

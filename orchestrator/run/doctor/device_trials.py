@@ -1,5 +1,8 @@
 """Small training runs and answers that a device computes beside a replica on the CPU, with the engines of a real run.
 
+`device_proof.py` starts these *trials* for `tessera doctor --device`, and before a machine takes part; `TRIALS` lists
+them. The replica on the CPU is the *reference*.
+
 DeepSpeed knows one kind of device in a process. So each replica has its own process; both run the same code, and
 exchange their results as they go. Passes may differ by rounding. Weights must have the same bits after every update.
 """
@@ -64,7 +67,7 @@ FP32_TOLERANCE = 1e-3
 MUON_TOLERANCE = 0.3
 """Muon enlarges the weak directions of a gradient, and with them the rounding of bf16. Unrelated updates have 1.4."""
 LATE_STEP = 3001
-"""Like most steps, it collects no sums for the codec."""
+"""A step in which, as in most, the codec collects no sums to learn from."""
 
 Value = TypeVar("Value")
 
@@ -84,7 +87,7 @@ class Replica:
     """An empty folder of its own."""
 
     def exchange(self, own: Value) -> tuple[Value, Value]:
-        """Return the reference's value and the tested device's, of which one is `own`."""
+        """Send `own` to the other replica, and return (the reference's value, the tested device's value)."""
         if self.is_reference:
             self.partner.send(own)
         other = self.partner.recv()
@@ -120,9 +123,9 @@ def run_trials(replica: Replica, names: Sequence[str]) -> Iterator[TrialResult]:
         yield result
 
 
-def _distance(expected: Array, found: Array) -> float:
+def _distance(expected: Array, actual: Array) -> float:
     size = float(np.linalg.norm(expected))
-    return float(np.linalg.norm(found - expected)) / size if size else math.inf
+    return float(np.linalg.norm(actual - expected)) / size if size else math.inf
 
 
 def _samples(rows: int = 2, tokens: int = 32) -> tuple[Array, Array]:
@@ -141,9 +144,9 @@ def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: 
     for step in range(STEPS):
         # Both go on with the device's messages, so that a codec's rounding does not count as a difference.
         _, sent = replica.exchange(first.forward((step, 0), tokens, True, labels))
-        expected, found = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
-        result.compare("loss", abs(found.loss / expected.loss - 1), limit)
-        first.backward((step, 0), found.gradient or ())
+        expected, actual = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
+        result.compare("loss", abs(actual.loss / expected.loss - 1), limit)
+        first.backward((step, 0), actual.gradient or ())
         for engine in engines:
             if interval == 1:
                 both = replica.exchange(engine.export_gradient())
@@ -155,10 +158,12 @@ def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: 
                 both = replica.exchange(engine.export_round(step + 1 - interval, interval))
                 engine.apply_round((both[0] + both[1]) / 2, step + 1 - interval, interval)
             result.compare("gradient", _distance(*both), limit)
+            # The difference is 0 if both hashes are equal, and otherwise 1.
             result.compare("weights' hash", len(set(replica.exchange(engine.parameter_hash()))) - 1, 0)
 
 
 def _lora(replica: Replica, result: TrialResult) -> None:
+    """Compare LoRA training and generation on a tiny Llama whose frozen weights have 4 bits."""
     if not has_bitsandbytes():
         result.skipped = NO_BITSANDBYTES.removesuffix(".")
         return
@@ -179,17 +184,18 @@ def _lora(replica: Replica, result: TrialResult) -> None:
 
 
 def _check_of_work(replica: Replica, result: TrialResult) -> None:
-    """Each replica computes the other's microbatch again, as a twin does."""
+    """Let each replica recompute the other's microbatch and compare, as in the spot checks of an open run."""
     first, last = (StageEngine(spec) for spec in replica.specs("auto", codec=CodecConfig(name="quantized")))
     tokens, labels = _samples()
     sent = first.forward((0, 0), tokens, True, labels)
     returned: Arrays = last.loss((0, 0), sent, labels, 1.0).gradient or ()
-    sent, returned = replica.exchange((sent, returned))[replica.is_reference]
+    of_reference, of_device = replica.exchange((sent, returned))
+    sent, returned = of_device if replica.is_reference else of_reference
     for name, engine, claimed, own in (
         ("activation", first, sent, first.checks.recompute(0, (tokens,), labels, None)[0]),
         ("gradient", last, returned, last.checks.recompute(0, sent, labels, 1.0)[1]),
     ):
-        values = (engine.checks.values_of(0, one, labels, is_gradient=engine is last) for one in (own, claimed))
+        values = (engine.checks.values_of(0, message, labels, is_gradient=engine is last) for message in (own, claimed))
         for distance in replica.exchange(_distance(*values)):
             result.compare(name, distance, TOLERANCE)
 
@@ -250,9 +256,9 @@ def _open_run(replica: Replica, result: TrialResult) -> None:
     first, last = engines = [_open_engine(config, stage) for stage in range(2)]
     for step in range(STEPS):
         _, sent = replica.exchange(first.forward((step, 0), tokens, True, labels))
-        expected, found = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
-        result.compare("loss", abs(found.loss / expected.loss - 1), TOLERANCE)
-        first.backward((step, 0), found.gradient or ())
+        expected, actual = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
+        result.compare("loss", abs(actual.loss / expected.loss - 1), TOLERANCE)
+        first.backward((step, 0), actual.gradient or ())
         for engine in engines:
             layout = gradient_layout(config.model, engine.spec.stage, config.codec)
             both = replica.exchange(engine.export_round(step, 1))
@@ -304,9 +310,9 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
         speeds["compiled_"] = speed(engine)
     needed_flops = 6 * len(stage.layers) * matrix_parameters(config.model)  # of a token, without what is recomputed
     result.measured = {
-        **{f"{path}tokens_per_s": round(found) for path, found in speeds.items()},
+        **{f"{path}tokens_per_s": round(rate) for path, rate in speeds.items()},
         **({"planned_tokens_per_s": round(planned_speeds[0])} if planned_speeds else {}),
-        **{f"{path}share_of_peak": float(f"{found * needed_flops / peak_flops:.2g}") for path, found in speeds.items()},
+        **{f"{path}share_of_peak": float(f"{rate * needed_flops / peak_flops:.2g}") for path, rate in speeds.items()},
         "card_mb": round(peak / 1e6),
         "planned_card_mb": round((planned.total - planned.imports) / 1e6),
     }

@@ -1,4 +1,9 @@
-"""Greets participants of a run as one that is about to join, and says which of them answer, and why others do not."""
+"""Greets participants of a run as one that is about to join, and says which of them answer, and why others do not.
+
+A *greeting* opens a gossip connection with the ticket's certificate, exchanges hellos and closes it again. So `tessera
+doctor`, and a machine that is about to join, can name the cause of a failure and a remedy before any participant is
+started. `path.py` and `line.py` use the helpers here for their own requests.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,10 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.finding import Finding, Level, good
 
 TIMEOUT_S = 5.0
-"""The time limit for each of: the connection, the TLS handshake, the answer. Slow home lines need up to one second."""
+"""The time limit for each of: the connection, the TLS handshake, the answer. Slow home links need up to one second."""
 ANSWERS = (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED, FrameKind.SPEED, FrameKind.NOTICE)
 MAX_SKIPPED = 256
+"""The most frames that `read_frame` reads in search of an answer."""
 
 CLOCK = "Set the clock of this machine, and try again"
 PROXY_REMEDY = "Check that the other side runs, and that the proxy runs and allows this host and port"
@@ -45,7 +51,7 @@ ALERTS = {
 
 @dataclass(frozen=True)
 class Greeter:
-    """Who greets."""
+    """The identity with which this machine greets the participants of a run."""
 
     identity: Identity
     """The greeter's identity, with its certificate."""
@@ -119,7 +125,7 @@ class Greeter:
 
 
 def frame(kind: FrameKind, body: bytes) -> bytes:
-    """Return a frame of a gossip connection."""
+    """Return a frame of a gossip connection: one byte for the kind, three for the length, and the body."""
     return bytes((kind, *len(body).to_bytes(3, "big"))) + body
 
 
@@ -158,9 +164,9 @@ def read_exactly(connection: ssl.SSLSocket, size: int) -> bytes:
 
 def _explained(error: ssl.SSLError) -> tuple[str, str]:
     text = re.sub("[^a-z]+", " ", str(error).lower())
-    for part, found in ALERTS.items():
+    for part, explanation in ALERTS.items():
         if part in text:
-            return found
+            return explanation
     return "what answers there is no participant", "Check whether a proxy or login page of this network answers instead"
 
 
@@ -172,14 +178,14 @@ def greet_all(greeter: Greeter, addresses: Sequence[str]) -> list[Finding]:
 
 def check_reachable(greeter: Greeter, addresses: Sequence[str]) -> list[str]:
     """Return the addresses of the participants that accept this one. Raises ConfigError, with the reasons, for none."""
-    found = greet_all(greeter, addresses)
-    if accepting := [one.about for one in found if one.level is Level.GOOD]:
+    findings = greet_all(greeter, addresses)
+    if accepting := [finding.about for finding in findings if finding.level is Level.GOOD]:
         return accepting
     has_way_out = own_addresses() or own_ways().proxies
     if not has_way_out and not all(is_loopback(split_address(address)[0]) for address in addresses):
         raise ConfigError(f"Run {greeter.run_id} cannot be reached: this machine has no network. Connect it.")
     causes: dict[tuple[str, str], list[str]] = {}
-    for one in found:
-        causes.setdefault((one.text, one.remedy), []).append(one.about)
-    said = "; ".join(f"{', '.join(where)}: {cause} ({remedy})" for (cause, remedy), where in causes.items())
-    raise ConfigError(f"No participant of run {greeter.run_id} can be reached. {said}.")
+    for finding in findings:
+        causes.setdefault((finding.text, finding.remedy), []).append(finding.about)
+    reasons = "; ".join(f"{', '.join(where)}: {cause} ({remedy})" for (cause, remedy), where in causes.items())
+    raise ConfigError(f"No participant of run {greeter.run_id} can be reached. {reasons}.")

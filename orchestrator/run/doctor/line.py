@@ -1,6 +1,7 @@
-"""Measures the line to a participant as a link would use it: the rate in each direction, and the round trip.
+"""Measures the network path (the *line*) to a participant: the bandwidth in each direction, and the round trip.
 
-Each direction begins with one connection. If its window or its thread may be what bounds it, several follow.
+`tessera doctor` prints the result for the participants file of `tessera plan`. Like a link, each direction begins with
+one connection. If its TCP window or its thread may be the bottleneck, it is measured again with several.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ MIN_TRANSFER_S = 2.0
 MAX_TRANSFER_S = 6.0
 BYTES_OF_ONE = TEST_BYTES // 16
 BYTES_OF_SEVERAL = TEST_BYTES * 5 // 16
-"""A transfer ends earlier when it has moved this much. Both directions then leave room for the bytes under way."""
+"""A transfer over one or over several connections ends early at these sizes. Both directions together then stay far
+enough below `TEST_BYTES` for the bytes under way."""
 THREADS = 8
-"""The connections for a line that is fast and near."""
+"""The number of connections where one thread is the bottleneck: on a fast line with a short round trip."""
 SAMPLE_S = 0.02
 
 
@@ -49,7 +51,7 @@ class LineRefusedError(ConnectionError):
 
 @dataclass(frozen=True)
 class Line:
-    """The slower of both ends' lines, in each direction."""
+    """A measurement. In each direction, the slower of the two ends' connections sets the bandwidth."""
 
     up_mbps: float
     down_mbps: float
@@ -65,12 +67,12 @@ class _Transfer:
         self._moved = 0
 
     def arrived_bytes(self) -> int:
-        """Return what has arrived. Where the system does not say that of an upload, what it has taken counts."""
+        """Return the bytes that have arrived: for an upload those acknowledged, or those sent if that is unknown."""
         acked = acked_bytes(self._records.sock) if self._sends else None
         return self._moved if acked is None else acked
 
     def run(self) -> None:
-        """Raises OSError when the connection ends."""
+        """Move filler until the connection ends, which raises OSError."""
         for nbytes in move_filler(self._records, sends=self._sends):
             self._moved += nbytes
 
@@ -88,12 +90,13 @@ class LineMeter:
         self._is_tunnelled = False
 
     def measure(self) -> Line:
-        """Takes 4 to 30 s. Raises OSError or WireError."""
+        """Measure both directions, which takes 4 to 30 s. Raises OSError or WireError."""
         up = self._direction(sends=True)
         down = self._direction(sends=False)
         return Line(up * 8e-6, down * 8e-6, 1000 * self._round_trip_s)
 
     def _direction(self, *, sends: bool) -> float:
+        """Return the bytes per second of one direction, with several connections if one may be the bottleneck."""
         rate = self._rate(1, BYTES_OF_ONE, sends=sends)
         if rate * self._round_trip_s > FULL_WINDOW_BYTES:
             streams = MAX_RELAYED_STREAMS if self._is_tunnelled else MAX_STREAMS
@@ -125,10 +128,11 @@ class LineMeter:
         return (bytes_after - bytes_before) / (ended_at - began)
 
     def _kernels_round_trip_s(self, sock: socket.socket) -> float:
-        """Return 0 if the kernel does not know it, as when its connection ends at a proxy or a relay."""
+        """Return the kernel's shortest round trip; 0 if unknown, as when the connection ends at a proxy or a relay."""
         return 0.0 if self._is_proxied or self._is_tunnelled else shortest_round_trip_s(sock)
 
     def _connect(self, *, sends: bool) -> RecordSocket:
+        """Open a connection for the measurement, exchange hellos, and update the round trip."""
         with contextlib.ExitStack() as stack:
             plain = stack.enter_context(connect_blocking(*self._address, TIMEOUT_S))
             self._is_proxied = isinstance(plain, ProxiedSocket)

@@ -1,4 +1,8 @@
-"""Checks of this machine: memory, processor, folders, its own connection, and packages. Nothing is sent."""
+"""Checks of this machine: memory, processor, folders, its own connection, and packages. Nothing is sent.
+
+`checkup.py` calls them for `tessera doctor`, and some of them before a machine hosts or joins a run. Each yields
+`Finding`s, with a remedy if something is wrong.
+"""
 
 from __future__ import annotations
 
@@ -139,38 +143,38 @@ def check_folders(config: RunConfig) -> Iterator[Finding]:
         "reports": lambda: Path(config.telemetry.output),
         "temporary files": lambda: Path(tempfile.gettempdir()),
     }
-    least = None
+    least_free = None
     for name, find in places.items():
         try:
             folder = find().absolute()
         except (UnusableFolderError, FileNotFoundError) as error:
             yield Finding("folders", Level.PROBLEM, str(error), "Set the variable that the message names")
             continue
-        there = next(one for one in (folder, *folder.parents) if one.exists())
-        if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
+        existing = next(path for path in (folder, *folder.parents) if path.exists())
+        if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
             text = f"{folder}, for {name}, cannot be written"
-            yield Finding("folders", Level.PROBLEM, text, f"Change the owner or mode of {there}")
+            yield Finding("folders", Level.PROBLEM, text, f"Change the owner or mode of {existing}")
             continue
-        free = free_bytes(there)
+        free = free_bytes(existing)
         if free < MIN_DISK:
             yield Finding("folders", Level.PROBLEM, f"{folder}, for {name}, has {size(free)} left", "Free disk space")
-        least = free if least is None else min(least, free)
-    if least is not None and least >= MIN_DISK:
-        yield good("folders", f"at least {size(least)} are free")
+        least_free = free if least_free is None else min(least_free, free)
+    if least_free is not None and least_free >= MIN_DISK:
+        yield good("folders", f"at least {size(least_free)} are free")
 
 
 def check_route() -> Iterator[Finding]:
     """Say how this machine reaches others, and whether they can reach it."""
-    found = own_addresses()
-    if not found and own_ways().proxies:
+    addresses = own_addresses()
+    if not addresses and own_ways().proxies:
         yield good("network", "this machine has no route to the internet, so it depends on its proxy")
         return
-    if not found:
+    if not addresses:
         text = "this machine has no route to the internet"
         yield Finding("network", Level.WARNING, text, "Connect it, unless all participants are on this network")
         return
-    listed = " and ".join(f"{name} ({address})" for name, address in found.items())
-    if any(ipaddress.ip_address(address).is_global for address in found.values()):
+    listed = " and ".join(f"{name} ({address})" for name, address in addresses.items())
+    if any(ipaddress.ip_address(address).is_global for address in addresses.values()):
         yield good("network", listed)
     else:
         yield good(
@@ -188,7 +192,8 @@ def check_proxy(*, connects: bool = False) -> Iterator[Finding]:
         yield Finding("proxy", Level.WARNING, failure, "Correct mesh.proxy, or set mesh.proxy=none to connect directly")
     elif ways.proxies:
         listed = " or ".join(map(str, ways.proxies))
-        yield good("proxy", f"connections go {'directly, or else ' * ways.is_direct}through {listed}")
+        directly = "directly, or else " if ways.is_direct else ""
+        yield good("proxy", f"connections go {directly}through {listed}")
     yield from check_proxy_variables()
 
 
@@ -231,19 +236,19 @@ def check_packages() -> Iterator[Finding]:
         if needed.marker is not None and not needed.marker.evaluate({"extra": ""}):
             continue
         try:
-            found = metadata.version(needed.name)
+            installed = metadata.version(needed.name)
         except metadata.PackageNotFoundError:
-            found = ""
-        if not found or not needed.specifier.contains(found, prereleases=True):
+            installed = ""
+        if not installed or not needed.specifier.contains(installed, prereleases=True):
             wrong.append(f"{needed.name}{needed.specifier}")
-            text = f"{needed.name} {found or 'is not installed'}, but Tessera needs {needed.specifier or 'it'}"
+            text = f"{needed.name} {installed or 'is not installed'}, but Tessera needs {needed.specifier or 'it'}"
             yield Finding("packages", Level.PROBLEM, text, f"pip install '{wrong[-1]}'")
     if not wrong:
         yield good("packages", version_line())
 
 
 def check_devices() -> Iterator[Finding]:
-    """Say with what torch computes, after a product on each GPU."""
+    """Report the devices that torch computes on, after testing a matmul on each GPU."""
     try:
         import torch
     except (ImportError, OSError) as error:
@@ -254,7 +259,12 @@ def check_devices() -> Iterator[Finding]:
 
     cards = accelerator("cuda")
     has_amd = AMD_DRIVER.exists()
-    count = cards.count() if has_cards() else int(has_amd if torch.version.hip else has_nvidia_gpu())
+    if has_cards():
+        count = cards.count()
+    elif torch.version.hip:  # here and below, a GPU that only its driver sees counts, so that `check_gpu` says why
+        count = int(has_amd)
+    else:
+        count = int(has_nvidia_gpu())
     if APPLE.count():
         yield good("devices", "shards compute on the processor, or with local.device=mps on Apple's GPU")
     elif not count and has_amd:  # it may be a processor's small built-in GPU, so this is no warning
@@ -273,12 +283,12 @@ def check_devices() -> Iterator[Finding]:
 
 
 def may_have_cards() -> bool:
-    """Whether it is worth importing torch to look for NVIDIA's or AMD's cards."""
+    """Whether it is worth importing torch to look for NVIDIA's or AMD's GPUs."""
     return has_nvidia_gpu() or has_rocm_torch()
 
 
 def has_nvidia_gpu() -> bool:
-    """Whether the driver has a card for this process, or is there and does not answer."""
+    """Whether the driver has a GPU for this process, or is there and does not answer."""
     driver = find_driver()
     return NVIDIA_DRIVER.exists() if driver is None else bool(driver.visible_cards())
 

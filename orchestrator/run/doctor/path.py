@@ -1,4 +1,8 @@
-"""Checks of the path to the participants of a run, as they see this machine: router, clock, packet size, speed."""
+"""Checks of the path to the participants of a run, as they see this machine: router, clock, packet size, speed.
+
+`checkup.py` runs them against participants that have accepted this machine's ticket. `observe` asks them which address
+and time they see, and `measure_speed` exchanges filler with one. The `check_` functions turn the results into findings.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +51,15 @@ class Observation:
 
 
 def observe(greeter: Greeter, addresses: Sequence[str]) -> list[Observation]:
-    """Connect to participants from one port, and ask what they see. Those that do not say it are left out."""
-    found: list[Observation] = []
+    """Ask participants what address and time they see, and leave out those that do not answer.
+
+    All connections come from the same port, which shows whether the NAT keeps its mapping across destinations.
+    """
+    observations: list[Observation] = []
     for address in addresses[:MAX_OBSERVERS]:
         with contextlib.suppress(OSError, ValueError, WireError):
-            found.append(_observe(greeter, address, found[0].inside[1] if found else 0))
-    return found
+            observations.append(_observe(greeter, address, observations[0].inside[1] if observations else 0))
+    return observations
 
 
 def _observe(greeter: Greeter, address: str, own_port: int) -> Observation:
@@ -84,18 +91,18 @@ def _observe(greeter: Greeter, address: str, own_port: int) -> Observation:
 
 
 def check_path(seen: Sequence[Observation]) -> Iterator[Finding]:
-    """Say what the observations mean."""
+    """Yield the findings about the router, the clock and the packet size."""
     if not seen:
         return
     yield _router(seen)
-    ahead = median(one.clock_ahead_s for one in seen)
+    ahead = median(observation.clock_ahead_s for observation in seen)
     if abs(ahead) > MAX_CLOCK_ERROR_S:
         text = f"it is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} those of the participants"
         yield Finding("clock", Level.WARNING, text, "Let this machine get its time from the internet")
     else:
         yield good("clock", f"it differs by {abs(ahead):.1f} s from those of the participants")
-    if segment := min(one.segment_bytes or 0 for one in seen):
-        round_trip_ms = 1000 * median(one.round_trip_s for one in seen)
+    if segment := min(observation.segment_bytes or 0 for observation in seen):
+        round_trip_ms = 1000 * median(observation.round_trip_s for observation in seen)
         yield good("packets", f"they carry up to {segment} bytes, and a round trip takes {round_trip_ms:.0f} ms")
     else:
         yield Finding(
@@ -106,9 +113,10 @@ def check_path(seen: Sequence[Observation]) -> Iterator[Finding]:
 def _router(seen: Sequence[Observation]) -> Finding:
     """Classify the NAT by its mapping behaviour (RFC 4787), on which hole punching depends."""
     first = seen[0]
-    if all(one.inside == one.outside for one in seen):
+    if all(observation.inside == observation.outside for observation in seen):
         return good("router", "no NAT is between this machine and the run")
-    alike = [one.outside for one in seen if one.inside == first.inside]  # not those over another interface
+    # Connections over another interface say nothing about this mapping.
+    alike = [observation.outside for observation in seen if observation.inside == first.inside]
     if len(set(alike)) == 1 and (len(alike) > 1 or first.inside[1] == first.outside[1]):
         return good("router", "its NAT uses one port for all destinations, so most other sites can connect directly")
     certainty = "is" if len(alike) > 1 else "may be"
@@ -137,7 +145,8 @@ def measure_speed(greeter: Greeter, addresses: Sequence[str]) -> PathSpeed | Non
             set_options(connection, None)
             write_frame(connection, FrameKind.HELLO, greeter.hello)
             read_frame(connection)
-            up, loss = _rate(connection, bytes(FRAME_BYTES)), loss_of(connection)
+            up = _rate(connection, bytes(FRAME_BYTES))
+            loss = loss_of(connection)
             down = _rate(connection, b"\1")
             write_frame(connection, FrameKind.BYE, b"")
             return PathSpeed(up, down, loss)
@@ -145,11 +154,12 @@ def measure_speed(greeter: Greeter, addresses: Sequence[str]) -> PathSpeed | Non
 
 
 def _rate(connection: ssl.SSLSocket, request: bytes) -> float:
-    """Return Mbit/s. Raises OSError."""
+    """Return the Mbit/s of the first batch of requests that takes long enough, or of the largest. Raises OSError."""
     round_trip = _exchange(connection, b"", 1)
     for frames in BATCHES:
         if (seconds := _exchange(connection, request, frames)) > ENOUGH_S + round_trip:
             break
+    # The round trip is no transfer time, but at most half of the time is taken off for it.
     return frames * FRAME_BYTES * 8e-6 / max(seconds - round_trip, seconds / 2)
 
 

@@ -51,7 +51,11 @@ class TrialResult:
     @property
     def verdict(self) -> str:
         """One word for the result."""
-        return "wrong" if self.wrong else "failed" if self.error else "skipped" if self.skipped else "ok"
+        if self.wrong:
+            return "wrong"
+        if self.error:
+            return "failed"
+        return "skipped" if self.skipped else "ok"
 
     def __str__(self) -> str:
         differences = ", ".join(f"{what} {self.differences[what]:.1g}" for what in self.wrong or self.differences)

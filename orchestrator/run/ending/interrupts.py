@@ -1,4 +1,9 @@
-"""Signals that end the driver: SIGTERM, SIGUSR1 and SIGUSR2 stop the run, and nothing interrupts its cleanup."""
+"""Signals that end the driver: SIGTERM, SIGUSR1 and SIGUSR2 stop the run, and nothing interrupts its cleanup.
+
+A scheduler ends a job with such a signal. `sigterm_raises` turns it into `TerminatedError` in the main thread, so that
+the driver can stop the run with a last checkpoint. The other context managers protect blocks that must not be cut
+short, and keep Ray from replacing the handler.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +99,7 @@ def sigterm_postponed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def children_shielded() -> Iterator[None]:
-    """Processes that this thread starts inside the block begin with a scheduler's signals blocked, and so do theirs.
+    """Block a scheduler's signals for the processes that this thread starts inside the block, and their children.
 
     A scheduler signals all processes of a job at once, but Ray has to live until the last checkpoint is written.
     Only Linux has this: elsewhere, Ray needs SIGTERM to end its processes when their parent has died.
@@ -142,6 +147,7 @@ def sigterm_watched(terminated: Callable[[], None]) -> Iterator[None]:
     That works whatever handles the signal, and also while the main thread is stuck.
     Only the main thread may enter it, and SIGTERM must have a handler in Python.
     """
+    # Python writes the number of each signal to the wakeup pipe at once, before any handler runs.
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     own_before = own_sigterms()

@@ -1,4 +1,4 @@
-"""Ends a run for all its participants, also those at other sites, and shows the wait for its last checkpoint."""
+"""Waits for the last checkpoint of a run whose participants were asked to stop, and shows that wait."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def wait_for_stop(
         if config.checkpoint.url:
             console.print(text)
 
-    began = said = time.monotonic()
+    began = last_line_at = time.monotonic()
     shown = console.is_terminal and bool(config.checkpoint.url)
     columns = (SpinnerColumn(), TextColumn("waiting for the checkpoint"), TimeElapsedColumn())
     progress = Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
@@ -59,8 +59,8 @@ def wait_for_stop(
                 if now - began > limit_s:
                     say(f"The last checkpoint is not complete after {limit_s:.0f} s.")
                     return False
-                if not shown and now - said > LINE_INTERVAL_S:
-                    said = now
+                if not shown and now - last_line_at > LINE_INTERVAL_S:
+                    last_line_at = now
                     say(f"Still waiting for the last checkpoint ({now - began:.0f} s).")
     except KeyboardInterrupt:
         say("The last checkpoint is skipped.")

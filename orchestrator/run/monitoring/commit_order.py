@@ -1,4 +1,8 @@
-"""Puts the commits that several participants report into order."""
+"""Puts the commits that several participants report into order.
+
+`RunMonitor` polls every participant, so a commit's record may arrive twice, late or never. Records are ordered by (era,
+step), where the *era* counts the rollbacks so far.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ COMMIT_GAP_S = 5.0
 
 
 class CommitOrder:
-    """Puts the commits that several participants report into order: holds records until it is their turn.
+    """Holds each record back until all earlier ones have been passed on.
 
     Args:
         first_commit: number of the step that the run begins with.
@@ -21,18 +25,18 @@ class CommitOrder:
     def __init__(self, first_commit: int) -> None:
         self._records: dict[tuple[int, int], CommitRecord] = {}
         """(era, step) -> record that was not passed on yet."""
-        # Of the next record to pass on.
+        # The era and the step of the next record to pass on.
         self.era = 0
         self.step = first_commit
         self._gap_since: float | None = None
         self._rollbacks: Returns = ()
 
     def note_rollbacks(self, rollbacks: Returns) -> None:
-        """Take those of a decision. They say where each era ends, so that no further record of it is awaited."""
+        """Record a decision's list of rollbacks. It says where each era ends, so that no further record is awaited."""
         self._rollbacks = max(self._rollbacks, rollbacks, key=len)
 
     def add(self, records: Iterable[CommitRecord]) -> None:
-        """Take records. Those whose turn has passed are dropped: repeats, and commits that a rollback has given up."""
+        """Queue records, except those whose turn has passed: repeats, and commits that a rollback has given up."""
         for record in records:
             if (record.era, record.step) >= (self.era, self.step):
                 self._records.setdefault((record.era, record.step), record)
@@ -41,6 +45,7 @@ class CommitOrder:
         """Yield the next records. A missing one is skipped after COMMIT_GAP_S, or at once with `skip_gaps`."""
         while self._records:
             if self.era < len(self._rollbacks) and self.step >= self._rollbacks[self.era][0]:
+                # A rollback is (the step that it has interrupted, the commit to which the run has returned).
                 self.step = self._rollbacks[self.era][1]
                 self.era += 1
                 continue

@@ -1,4 +1,10 @@
-"""Polls the participants of a run, and forwards their commits and events to the telemetry until the run ends."""
+"""Polls the participants of a run, and forwards their commits and events to the telemetry until the run ends.
+
+Once the participants are started, the driver calls `RunMonitor.wait_for_end`. Each round of that loop asks every
+participant for its news, passes them on, lets the supervisor act if there is one, and checks whether the run has ended.
+The monitor only observes: the participants train without it. A *site* is the participants that one driver has started,
+and an *era* counts the run's rollbacks.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,8 @@ SERVING_POLL_INTERVAL_S = 1.0
 a shard."""
 STATUS_INTERVAL_S = 1.0
 POLLS_PER_STEP = 8
-"""Long steps are polled less often, but not less than such a run: each poll takes processor time from the shards."""
+"""Long steps are polled about this often, but at least every `SERVING_POLL_INTERVAL_S`. Each poll takes processor time
+from the shards."""
 QUIET_S = 5.0
 """After this time without news, a monitor that `rests` stops polling, and lets its participants answer when they have
 some."""
@@ -46,7 +53,7 @@ ALL_LOST_AFTER_S = 60.0
 END_GRACE_S = 10.0
 """Once one participant reports the end of the run, the others have this long to report it."""
 SAVE_GRACE_S = (LAST_SAVE_TIMEOUTS + 1) * max(MIN_TIMEOUT_S.values())
-"""The same while others still write a last checkpoint. They give up earlier by themselves."""
+"""Replaces `END_GRACE_S` while others still write a last checkpoint. They give up earlier by themselves."""
 STRANDED_S = 5.0
 """Participants that want to leave end after this time without a quorum: nobody can let them go."""
 
@@ -82,11 +89,11 @@ class PolledParticipant:
     owes_since: float | None = None
     """When the first poll was sent that it has not answered."""
     notice_s: float | None = None
-    """The notice that it has had of its node's end."""
+    """The seconds of warning that it was given before its node ends; None without a warning."""
     end_reason: str = ""
     """Why it has failed, or stops the run."""
     events: list[Event] = field(default_factory=list)
-    """Those that the newest round of polls has brought."""
+    """The events that the newest round of polls has brought."""
 
     @property
     def is_answering(self) -> bool:
@@ -143,7 +150,7 @@ class RunMonitor:
         self._supervise = supervise
         self._rests = rests
         self._standstills = None if is_patient else StandstillLog()
-        """A hosted run waits for its members every day, and has calmer words for that."""
+        """None for a hosted run, which waits for its members every day, and has calmer words for that."""
         self._news_at = time.monotonic()
         self._on_status = on_status
         self._is_patient = is_patient or supervise is not None
@@ -207,8 +214,10 @@ class RunMonitor:
     def _report_standstill(self) -> None:
         if self._standstills is None:
             return
-        present = [one for one in self._polled if one.is_answering and one.phase not in ABSENT]
-        reports = [((one.answer.view, *one.last_commit), one.answer.standstill) for one in present if one.answer]
+        present = [polled for polled in self._polled if polled.is_answering and polled.phase not in ABSENT]
+        reports = [
+            ((polled.answer.view, *polled.last_commit), polled.answer.standstill) for polled in present if polled.answer
+        ]
         for event in self._standstills.take(combined(reports), (self._order.era, self._order.step)):
             self._telemetry.report(event)
 
@@ -220,9 +229,9 @@ class RunMonitor:
         self._ended_at = self._ended_at or time.monotonic()
         if self._supervise is not None:  # a newcomer that is just starting has nothing to report
             phases.discard("starting")
-        saves = any(one.is_stopping and one.phase not in (*ENDED, *ABSENT) for one in self._polled)
+        saves = any(polled.is_stopping and polled.phase not in (*ENDED, *ABSENT) for polled in self._polled)
         grace_s = self._save_grace_s if saves else END_GRACE_S
-        have_all_told = phases <= {*ENDED, *ABSENT} and not any(one.may_be_back for one in self._polled)
+        have_all_told = phases <= {*ENDED, *ABSENT} and not any(polled.may_be_back for polled in self._polled)
         if have_all_told or time.monotonic() - self._ended_at > grace_s:
             self._forward_commits(skip_gaps=True)
             return True
@@ -243,14 +252,14 @@ class RunMonitor:
         self._poll()
         self._check_not_all_lost()
         self._forward_commits()
-        return self._end_is_reported() or all(one.phase in ABSENT for one in self._polled)
+        return self._end_is_reported() or all(polled.phase in ABSENT for polled in self._polled)
 
     def wait_until_left(self) -> None:
         """Forward news until all participants of this site have left the run, or it has ended or has no quorum.
 
         That may take long: the last replica of a stage stays until somebody takes its place.
         """
-        while any(one.phase not in (*ENDED, *ABSENT) for one in self._polled) and not self._is_stranded():
+        while any(polled.phase not in (*ENDED, *ABSENT) for polled in self._polled) and not self._is_stranded():
             self._poll()
             self._check_not_all_lost()
             self._forward_commits()
@@ -259,6 +268,10 @@ class RunMonitor:
         self._forward_commits(skip_gaps=True)
 
     def _poll(self, *, awaits_news: bool = False) -> None:
+        """Poll each participant that is due, wait briefly, and process the answers. Raises RunFailedError.
+
+        With `awaits_news`, a participant answers only once it has news.
+        """
         known = {id(participant.launched): participant for participant in self._polled}
         self._polled = [known.get(id(launched)) or PolledParticipant(launched) for launched in list(self._started)]
         now = time.monotonic()
@@ -273,9 +286,9 @@ class RunMonitor:
                 participant.owes_since = participant.owes_since or now
         asked = [participant for participant in self._polled if participant.pending is not None]
         # One that has missed a round may be on a dead node, and must not delay the news of the others.
-        awaited = [one.pending for one in asked if awaits_news or one.owes_since == now]
+        awaited = [polled.pending for polled in asked if awaits_news or polled.owes_since == now]
         ray.wait(awaited, num_returns=len(awaited), timeout=SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S)
-        ready, _ = ray.wait([one.pending for one in asked], num_returns=len(asked), timeout=0)
+        ready, _ = ray.wait([polled.pending for polled in asked], num_returns=len(asked), timeout=0)
         for participant in self._polled:
             if participant.pending is None:
                 continue
@@ -290,23 +303,26 @@ class RunMonitor:
             raise self._failure
 
     def _check_not_all_lost(self) -> None:
+        """Raise RunFailedError if all participants have been absent for too long, unless the run may wait for them."""
         are_absent = all(participant.phase in ABSENT for participant in self._polled)
         may_return = self._is_patient and not all(participant.is_dead for participant in self._polled)
         if are_absent and not may_return and time.monotonic() - self._answered_at > ALL_LOST_AFTER_S:
             raise RunFailedError(f"No participant of this site has answered for {ALL_LOST_AFTER_S:.0f} s.")
 
     def _excuse_sleep(self, now: float) -> None:
-        """Time in which this process did not run, as when its machine slept, does not count against a participant."""
+        """Extend the participants' deadlines by a long time in which this process did not run, as in a suspend."""
         slept = now - self._looked_at
         self._looked_at = now
         if slept > LOST_AFTER_S:
             self._answered_at = min(now, self._answered_at + slept)
             for participant in self._polled:
-                participant.polled_at += slept * (participant.pending is not None)
-                participant.owes_since = participant.owes_since and participant.owes_since + slept
+                if participant.pending is not None:
+                    participant.polled_at += slept
+                if participant.owes_since:
+                    participant.owes_since += slept
 
     def _receive(self, participant: PolledParticipant) -> None:
-        """Take the answer of a poll."""
+        """Update a participant from the answer to its poll, and pass on its commits, decisions and events."""
         pending = participant.pending
         participant.pending = None
         try:
@@ -353,7 +369,8 @@ class RunMonitor:
                 self._take_status(status, participant)
 
     def _mark_lost(self, participant: PolledParticipant, reason: str, *, died: bool = False) -> None:
-        participant.is_stopping &= not died
+        if died:
+            participant.is_stopping = False
         participant.may_be_back = died and not participant.is_dead and participant.phase not in (*ENDED, *ABSENT)
         if participant.phase not in ABSENT:
             participant.phase = "lost"
@@ -374,37 +391,45 @@ class RunMonitor:
         if time.monotonic() - self._status_at < interval_s:
             return None
         self._status_at = time.monotonic()
-        present = self._observer()
-        if present is None:
+        observer = self._observer()
+        if observer is None:
             return None
         with contextlib.suppress(ray.exceptions.RayError):
-            call = present.launched.actor.status.remote()
+            call = observer.launched.actor.status.remote()
             ready, _ = ray.wait([call], timeout=1.0)
             if ready:
                 status: MeshStatus = ray.get(call)
-                self._take_status(status, present)
+                self._take_status(status, observer)
                 return status
         return None
 
     def _is_one_just_silent(self) -> bool:
-        """The run may be without a quorum until its supervisor has seen that."""
+        """Whether a participant of a supervised run has just fallen silent.
+
+        The status is then fetched more often, since the run may lack a quorum until its supervisor has seen that.
+        """
         now = time.monotonic()
-        silences = (now - one.owes_since for one in self._polled if one.owes_since is not None)
+        silences = (now - polled.owes_since for polled in self._polled if polled.owes_since is not None)
         return self._supervise is not None and any(seconds < LOST_AFTER_S for seconds in silences)
 
     def _observer(self) -> PolledParticipant | None:
         """Return whom to ask for the status. In a large run, only voters get a commit's details without asking."""
-        present = [one for one in self._polled if one.phase not in ABSENT]
-        present = [one for one in present if one.is_answering] or present
+        present = [polled for polled in self._polled if polled.phase not in ABSENT]
+        present = [polled for polled in present if polled.is_answering] or present
         if self._supervise is not None:  # a newcomer, or one that is cut off, knows less of the run
-            newest = max((one.answer.view for one in present if one.answer and one.answer.is_member), default=-1)
-            present = [one for one in present if one.answer and one.answer.view >= newest]
-        voter = next((one for one in present if one.launched.spec.name in self._voters), None)
-        return voter or max(present, key=lambda one: one.last_commit, default=None)
+            newest = max(
+                (polled.answer.view for polled in present if polled.answer and polled.answer.is_member), default=-1
+            )
+            present = [polled for polled in present if polled.answer and polled.answer.view >= newest]
+        voter = next((polled for polled in present if polled.launched.spec.name in self._voters), None)
+        return voter or max(present, key=lambda polled: polled.last_commit, default=None)
 
     def _take_status(self, status: MeshStatus, participant: PolledParticipant) -> None:
         self._voters = {vote.name for vote in status.votes if not vote.lost}
-        self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
+        if _has_quorum(status):
+            self._no_quorum_since = None
+        else:
+            self._no_quorum_since = self._no_quorum_since or time.monotonic()
         self._round_step = max(status.round_losses, default=-1) + 1
         self._telemetry.status(status)
         self._on_status(status)

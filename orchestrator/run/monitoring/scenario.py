@@ -1,4 +1,8 @@
-"""The driver's part in a simulated run's scenario: the faults that hit itself, and the joins and leaves."""
+"""The driver's part in a simulated run's scenario: the faults that hit itself, and the joins and leaves.
+
+`tessera simulate` can follow a schedule of faults and of churn. `RunMonitor` calls `inject_due` and `perform_due` after
+each round of polls. `check_complete` fails a run that has ended before its schedule was carried out.
+"""
 
 from __future__ import annotations
 

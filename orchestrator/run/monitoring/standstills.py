@@ -1,4 +1,8 @@
-"""Combines what the participants say about a standstill, for `tessera status` and the driver's log. Pure."""
+"""Combines what the participants say about a standstill, for `tessera status` and the driver's log. Pure.
+
+A *standstill* is a time in which no step has been committed for clearly longer than usual. Each participant reports the
+cause that it sees.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,12 @@ def combined(reports: Iterable[tuple[tuple[int, ...], Standstill | None]]) -> St
     """
     reports = list(reports)
     newest = max((progress for progress, _ in reports), default=())
-    found = [standstill for progress, standstill in reports if progress == newest and standstill is not None]
-    if not found:
+    standstills = [standstill for progress, standstill in reports if progress == newest and standstill is not None]
+    if not standstills:
         return None
-    best = min(found, key=lambda standstill: list(Cause).index(standstill.cause))
-    return replace(best, seconds=max(standstill.seconds for standstill in found))
+    # Of the causes, the one that `Cause` lists first explains most.
+    best = min(standstills, key=lambda standstill: list(Cause).index(standstill.cause))
+    return replace(best, seconds=max(standstill.seconds for standstill in standstills))
 
 
 def as_of_now(status: MeshStatus, standstill: Standstill | None) -> MeshStatus:
@@ -41,7 +46,7 @@ def as_of_now(status: MeshStatus, standstill: Standstill | None) -> MeshStatus:
 
 
 class StandstillLog:
-    """Says when a driver tells its user."""
+    """Decides when the driver's log reports a standstill, and its end."""
 
     def __init__(self) -> None:
         self._told: Standstill | None = None
@@ -52,7 +57,7 @@ class StandstillLog:
     def take(
         self, standstill: Standstill | None, commit: tuple[int, int]
     ) -> Iterator[RunStandsStill | StandstillEnded]:
-        """Yield what is due. `commit` is the newest one that the driver has, with its era."""
+        """Yield the event to log now, if any. `commit` is the driver's newest, as (number of rollbacks, step)."""
         if self._told is not None and commit != self._commit:
             self._told = None
             yield StandstillEnded(about(self._seconds))
@@ -64,6 +69,7 @@ class StandstillLog:
                 yield RunStandsStill(about(standstill.seconds), standstill.cause.value, standstill.detail)
 
     def _is_news(self, standstill: Standstill) -> bool:
+        """Whether a standstill is new, has lasted twice as long as last told, or has another cause after a while."""
         told = self._told
         if told is None or standstill.seconds >= 2 * told.seconds:
             return True

@@ -1,4 +1,9 @@
-"""Drives a training run in one process, which writes the same kind of report as any other."""
+"""Drives a training run in one process, which writes the same kind of report as any other.
+
+This is `tessera reference`. It trains the same model on the same samples without a mesh, so that a run's losses can be
+compared with it. `training.py` has the loop, and `local_steps.py` the variant with local steps. With `--routes`, it
+repeats a finished run's routes and changed settings (its *steering*).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ from sharding.plan.steering import Steering
 
 
 class _NotFiniteError(ArithmeticError):
-    """No later step could learn anything."""
+    """The loss is not finite, so no later step could learn anything."""
 
 
 def check_reference(config: RunConfig) -> None:
@@ -82,7 +87,7 @@ def run_reference_command(
 
 
 def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetry, steering: Steering) -> str:
-    """Return the outcome."""
+    """Train, report each step to the telemetry, and return `finished`, `stopped` or `failed`."""
     outcome = "failed"
     failure = ""
     live = REFERENCE_SOURCE.require("A live source")(config) if config.data.is_live else None
@@ -129,7 +134,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
         failure = str(error)
     except SourceError as error:
         failure = str(error)
-        if error.__cause__ is not None:  # as that of any other custom part
+        if error.__cause__ is not None:  # raise the source's own error, as for any other custom part
             raise error.__cause__ from None
     except KeyboardInterrupt:
         outcome = "stopped"
@@ -141,10 +146,13 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
 
 
 def _commit_record(step: ReferenceStep) -> CommitRecord:
-    """Describe a step as a run without participants commits it. The closing step trains nothing."""
+    """Return a step as the record of a commit without participants.
+
+    The *closing* step after the last one only validates. It has no loss, and does not advance the commit.
+    """
     return CommitRecord(
         step=step.step,
-        commit=step.step + (step.loss is not None),
+        commit=step.step if step.loss is None else step.step + 1,
         loss=step.loss,
         grad_norm=step.grad_norm,
         clip_factor=1.0,

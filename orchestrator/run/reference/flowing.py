@@ -1,6 +1,9 @@
 """The two rules by which the reference of a flowing round differs: the order of its passes, and its clipped average.
 
-Neither is shared with the mesh, so that a comparison tests them.
+In a *flowing* round of local steps, consecutive steps overlap: a replica may compute passes of the next step before it
+has taken its *inner step* (its own optimizer update) for the last one. Such passes are *early*. Late work is dropped,
+and the replicas' changes are clipped before they are averaged. `local_steps.py` replays such a round from the run's
+log. Neither rule is shared with the mesh, so that a comparison tests them.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ def in_order(chains: Sequence[deque[Pass]], seats: Sequence[Seat], step: Callabl
 
     Raises ValueError if passes wait for each other, which only a member's false log can cause.
     """
+    # A replica takes its inner step once it has no early pass left. Its other passes wait for that.
     early = Counter(pass_.seat for chain in chains for pass_ in chain if pass_.is_early)
     for seat in seats:
         if not early[seat]:
@@ -71,9 +75,10 @@ def in_order(chains: Sequence[deque[Pass]], seats: Sequence[Seat], step: Callabl
             while chain and (chain[0].is_early or not early[chain[0].seat]):
                 pass_ = chain.popleft()
                 yield pass_
-                early[pass_.seat] -= pass_.is_early
-                if pass_.is_early and not early[pass_.seat]:
-                    step(pass_.seat)
+                if pass_.is_early:
+                    early[pass_.seat] -= 1
+                    if not early[pass_.seat]:
+                        step(pass_.seat)
         if left == sum(map(len, chains)):
             raise ValueError("--routes: the members have logged passes in an order that is not possible.")
 
@@ -88,6 +93,7 @@ def clipped_average(
         span = format_.span(chunk)
         if span.start >= layout.parameters:  # the codecs' sums follow
             break
+        # An average may take several attempts. A chunk has the replicas of the last one that covered it.
         names = next(attempt.names for attempt in reversed(attempts) if attempt.first_chunk <= chunk)
         changes = [_rounded(format_, chunk, parts[name].change[span], (step, name)) for name in names]
         # In a stage without any work, a founder sends its zeros.
@@ -97,7 +103,10 @@ def clipped_average(
 
 
 def _clipped_mean(changes: Tensor, counts: Tensor) -> Tensor:
-    """Shorten each row to the lower median length of those with a quarter of the mean work; weigh rows by work."""
+    """Return the mean of `changes`, one row for each replica, clipped and weighted by the microbatch `counts`.
+
+    Each row's norm is clipped to the lower median norm of the replicas that did at least a quarter of the mean work.
+    """
     lengths = changes.norm(dim=1)
     limit = lengths[4 * counts >= counts.mean()].median()
     return (torch.where(lengths > limit, limit / lengths, 1.0) * counts / counts.sum()) @ changes

@@ -1,4 +1,8 @@
-"""What the reference needs of a live source, which an extension runs."""
+"""What the reference needs of a live source, which an extension runs.
+
+A *live source* is the user's code that produces training rows while the run trains, a round of several steps at a time,
+and may read the current weights for that.
+"""
 
 from __future__ import annotations
 

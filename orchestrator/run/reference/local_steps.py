@@ -1,4 +1,13 @@
-"""Local steps (DiLoCo) in one process with plain torch: every replica of every stage, and each microbatch's route."""
+"""Local steps (DiLoCo) in one process with plain torch: every replica of every stage, and each microbatch's route.
+
+This is the reference with which runs with local steps are compared. In a round, each replica updates its own copy of
+its stage with an *inner* optimizer. At the round's end, the replicas' changes are averaged, and an *outer* optimizer
+applies that average to the round's start weights. The result depends on which replica has computed which microbatch, so
+`ReplicatedModel` follows given routes (`routes.py`). `train_steps` in `training.py` drives it.
+
+In a *flowing* round, consecutive steps overlap (`flowing.py`). Such a round is replayed pass by pass from its *trace*,
+the run's log of their order. A `Crossing` applies a boundary's codec, and a `Seat` is a replica's (stage, name).
+"""
 
 from __future__ import annotations
 
@@ -77,7 +86,7 @@ class _Replica:
     def __init__(
         self, stage: StageModule, model: ModelConfig, optimizer: OptimizerConfig, weights: Tensor, reproducible: bool
     ) -> None:
-        self.stage = copy.deepcopy(stage, {id(one): one for one in stage.parameters() if not one.requires_grad})
+        self.stage = copy.deepcopy(stage, {id(param): param for param in stage.parameters() if not param.requires_grad})
         self._config = optimizer
         self._masters = MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
@@ -91,9 +100,9 @@ class _Replica:
 
     @torch.no_grad()
     def load(self, weights: Tensor) -> None:
-        pieces = torch.split(weights, [one.numel() for one in self._parameters])
-        for one, values in zip(self._parameters, pieces, strict=True):
-            one.copy_(values.view_as(one))
+        pieces = torch.split(weights, [param.numel() for param in self._parameters])
+        for param, values in zip(self._parameters, pieces, strict=True):
+            param.copy_(values.view_as(param))
         self._masters.publish()
 
     @torch.no_grad()
@@ -101,16 +110,16 @@ class _Replica:
         return parameters_to_vector(self._parameters).cpu()
 
     def inner_step(self, lr: float, max_grad_norm: float, count: int, scale: float, stages: int) -> float:
-        """Update with `scale` times the gradient, after `count` updates of the run. Return its norm."""
-        gradients = [one.grad for one in self._parameters if one.grad is not None]
+        """Update with `scale` times the gradient, and return its norm. `count` is the run's number of updates."""
+        gradients = [param.grad for param in self._parameters if param.grad is not None]
         norm = float(get_total_norm(gradients)) * scale
         factor = scale * stage_clip_factor(norm, max_grad_norm, stages)
-        for name, one in self._masters.by_name.items():
-            one.grad = torch.zeros_like(one) if one.grad is None else one.grad * factor  # a buffer has none
-            if "exp_avg_sq" in state_kinds(self._config, name, one.shape):
-                state = self._updates.state[one]
-                if not state:
-                    state["exp_avg_sq"] = second_moment_from(one.grad, self._config.beta2, count)
+        for name, param in self._masters.by_name.items():
+            param.grad = torch.zeros_like(param) if param.grad is None else param.grad * factor  # a buffer has none
+            if "exp_avg_sq" in state_kinds(self._config, name, param.shape):
+                state = self._updates.state[param]
+                if not state:  # a replica without moments estimates the second one from this gradient
+                    state["exp_avg_sq"] = second_moment_from(param.grad, self._config.beta2, count)
                 state["step"] = count
         set_learning_rate(self._updates, lr)
         self._updates.step()
@@ -120,15 +129,15 @@ class _Replica:
 
     def moments(self) -> list[dict[str, Any]]:
         """Return the optimizer's own state of each parameter, not a copy."""
-        return [self._updates.state[one] for one in self._parameters]
+        return [self._updates.state[param] for param in self._parameters]
 
     def state_dict(self) -> list[dict[str, Any]] | Tensor:
         return self.moments() if self._custom_state is None else self._custom_state.save()
 
     def load_state_dict(self, saved: list[dict[str, Any]] | Tensor) -> None:
         if isinstance(saved, list):
-            for own, given in zip(self.moments(), saved, strict=True):
-                own.update(given)
+            for own, saved_state in zip(self.moments(), saved, strict=True):
+                own.update(saved_state)
         elif self._custom_state is not None:
             self._custom_state.load(saved)
 
@@ -137,15 +146,18 @@ class _Replica:
 
 
 class _ReplicatedStage:
-    """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
+    """The replicas of a stage by name, with the round's `start` weights (one flat vector) and the outer optimizer.
+
+    A name that `replica` has not seen before is a replica that has joined.
+    """
 
     def __init__(self, stage: StageModule, config: RunConfig, reproducible: bool = True) -> None:
         self._reproducible = reproducible
         self._stage = stage
         self.balance = stage.balance
         self._config = config
-        trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
-        self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
+        trained = {name: param.detach() for name, param in stage.named_parameters() if param.requires_grad}
+        self.shapes = {name: tuple(param.shape) for name, param in trained.items()}
         self.start = parameters_to_vector(trained.values()).float().cpu()
         self.outer = build_outer_optimizer(config.averaging, self.start, self.shapes, config.optimizer.tables)
         self.replicas: dict[str, _Replica] = {}
@@ -225,7 +237,10 @@ class ReplicatedModel:
         self._step = 0
 
     def begin_step(self, step: int) -> range:
-        """Return the steps of the round that the step begins: only then do the replicas have the same weights."""
+        """Move to a step. Return the steps of its round if it begins one, and no steps in the middle of a round.
+
+        Those are the steps whose validations happen now: only between rounds do the replicas have the same weights.
+        """
         self._step = step
         while step >= self._round.steps.stop and (later := next(self._rounds, None)):
             self._round = later
@@ -262,7 +277,11 @@ class ReplicatedModel:
         return self._round.routes[self._step - self._round.first]
 
     def update(self, lr: float | None) -> float:
-        """Take the inner steps, and the outer one at the end of a round. Return a norm over the stages' mean norms."""
+        """Take the inner steps, and the outer one at the end of a round. Return the gradient norm.
+
+        A stage's squared norm is the mean over its replicas, weighted by their microbatches, and the stages' are
+        summed.
+        """
         if lr is None:
             if self._codec_steps.calibrates(self._step):
                 self._end_calibrating_step()
@@ -272,6 +291,7 @@ class ReplicatedModel:
         squares = 0.0
         for number, stage in enumerate(self._stages):
             for name, counted in Counter(route[number] for route in self._routes).items():
+                # Losses were divided by all the step's microbatches. This rescales to the mean of the replica's own.
                 scale = len(self._routes) / counted
                 squares += stage.replica(name).inner_step(lr, limit, count, scale, len(self._stages)) ** 2 / scale
         if self._step == self._round.steps[-1]:
@@ -317,6 +337,7 @@ class ReplicatedModel:
                 crossing.boundary.calibration.finish()
 
     def _end_round(self) -> None:
+        """Average each stage's weight changes, weighted by the replicas' microbatches, and take the outer step."""
         routes = [route for step in self._round.routes for route in step]
         for number, stage in enumerate(self._stages):
             counted = sorted(Counter(route[number] for route in routes).items())
@@ -337,13 +358,14 @@ class ReplicatedModel:
     # Flowing rounds
 
     def replay(self, sample_of: Callable[[int, int], Sample]) -> ReplayedStep | None:
-        """Return a step of a flowing round, which is computed as a whole with its first one; else None."""
+        """Return the current step's result if its round flows, else None. The round's first step computes all of it."""
         trace = self._round.trace
         if trace is None or self._step not in self._round.steps:
             return None
         if self._step == self._round.first:
             began = time.perf_counter()
             for stage in self._stages:
+                # Cold replicas have begun without their optimizer's moments, so they are built anew.
                 stage.replicas = {name: kept for name, kept in stage.replicas.items() if name not in trace.cold}
             sums: list[NamedSums] = []
             losses, counted = self._replay_passes(trace, sample_of, sums.append)
@@ -368,7 +390,7 @@ class ReplicatedModel:
         timings = trace.timing_table().T.reshape(-1, size, len(self._stages)).tolist()
         seats = sorted({seat for routes in self._round.routes for route in routes for seat in enumerate(route)})
         senders = _final_senders(trace)
-        fresh: Counter[Seat] = Counter()
+        fresh: Counter[Seat] = Counter()  # each replica's backward passes since its last inner step
         counted: Counter[Seat] = Counter()
         losses: list[list[float]] = []
 
@@ -393,10 +415,11 @@ class ReplicatedModel:
                     sample = sample_of(step, index)
                     collects = [learns and seat in senders for seat in enumerate(routes[index])]
                     flights[index] = _Flight(PassId(step, index), sample, [sample.inputs], collects)
-                counts = take if pass_.seat in senders else lambda sums: None
-                with collecting(flights[index].sample, size, counts) if pass_.is_backward else nullcontext():
+                take_sums = take if pass_.seat in senders else lambda sums: None
+                with collecting(flights[index].sample, size, take_sums) if pass_.is_backward else nullcontext():
                     self._replay_pass(pass_, flights[index])
-                fresh[pass_.seat] += pass_.is_backward
+                if pass_.is_backward:
+                    fresh[pass_.seat] += 1
                 if not chains[index]:
                     losses[-1].append(flights.pop(index).loss)
         for seat in seats:
@@ -404,11 +427,11 @@ class ReplicatedModel:
         return losses, counted
 
     def _replay_pass(self, pass_: Pass, flight: _Flight) -> None:
-        """A backward pass computes the stage again, from its old input and with the present weights."""
+        """Compute one pass. A backward pass recomputes the stage from its old input, with the present weights."""
         stage, name = pass_.seat
         labels = flight.sample.labels
         output = partial(self._output, self._stages[stage].replica(name), flight.inputs[stage], labels, flight.id)
-        if stage == len(self._crossings):
+        if stage == len(self._crossings):  # the last stage computes its forward pass with the backward one
             if pass_.is_backward:
                 loss = flight.sample.loss(output())
                 torch.autograd.backward(loss / len(self._routes))
@@ -448,10 +471,14 @@ class ReplicatedModel:
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two rounds. It lacks a reproducible Muon's momentum, and a codec's calibration."""
         stages = [
-            (stage.start, stage.outer.state_dict(), {name: one.state_dict() for name, one in stage.replicas.items()})
+            (
+                stage.start,
+                stage.outer.state_dict(),
+                {name: replica.state_dict() for name, replica in stage.replicas.items()},
+            )
             for stage in self._stages
         ]
-        return {"stages": stages, "codec": [one.state for one in self._predictions()]}
+        return {"stages": stages, "codec": [prediction.state for prediction in self._predictions()]}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Continue with what `state_dict` returned."""
@@ -465,7 +492,7 @@ class ReplicatedModel:
             prediction.load(learned)
 
     def _predictions(self) -> list[LearnedPrediction]:
-        return [one.prediction for crossing in self._crossings for one in crossing.boundary.learners.values()]
+        return [learner.prediction for crossing in self._crossings for learner in crossing.boundary.learners.values()]
 
     def weights(self) -> dict[str, Tensor]:
         """Return the trained parameters after the last round."""

@@ -19,14 +19,14 @@ class PlainAverage:
 
     @torch.no_grad()
     def update(self, weights: Mapping[str, Tensor], steps: int = 1) -> None:
-        """Take the weights after a step, or after a round of this many."""
+        """Move the average towards `weights`, with the decay of `steps` steps: one, or those of a round."""
         for name, average in self.by_name.items():
             average.lerp_(weights[name], 1.0 if self._is_new else 1 - self._decay**steps)
         self._is_new = False
 
     @contextmanager
     def in_place_of(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
-        """Let the weights have the values of the average meanwhile."""
+        """Overwrite `weights` with the average inside the block, and restore them afterwards."""
         trained = {name: values.detach().clone() for name, values in weights.items()}
         _copy(weights, self.by_name)
         try:

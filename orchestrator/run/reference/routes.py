@@ -1,4 +1,9 @@
-"""The routes that the reference follows with local steps: those of a run's records, or regular ones. No torch."""
+"""The routes that the reference follows with local steps: those of a run's records, or regular ones. No torch.
+
+With local steps, the result depends on which replica has computed which microbatch. So `tessera reference --routes`
+reads that from a finished run: from its journal, or from its decisions if its rounds were *flowing* (with overlapping
+steps; see `flowing.py`). A run's *steering* is its config with the settings that were changed while it trained.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ def regular_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     microbatches = config.train.num_microbatches
     for steps in undisturbed_rounds(config):
         numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
-        yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
+        yield RoundRoutes(steps.start, [[(str(number % replicas),) * stages for number in step] for step in numbers])
 
 
 def flowing_routes(config: RunConfig) -> Iterator[RoundRoutes]:
@@ -197,7 +202,7 @@ def _routed(line: Mapping[str, Any], stage_count: int, size: int) -> tuple[int, 
     """Return the first step of a journal line's round, and the route of each of its microbatches."""
     stages = range(stage_count)
     microbatches = range(size)
-    counters = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}
-    if len(counters) != len(stages) * len(microbatches):
+    counted_by = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}
+    if len(counted_by) != len(stages) * len(microbatches):
         raise ValueError("the step has other stages or microbatches")
-    return int(line["round"][0]), [tuple(counters[stage, index] for stage in stages) for index in microbatches]
+    return int(line["round"][0]), [tuple(counted_by[stage, index] for stage in stages) for index in microbatches]

@@ -2,6 +2,11 @@
 
 It shares model, data, learning rates and codecs with the mesh, but not its computation: gradients come from `backward`,
 norm and update from torch.
+
+`run_reference` builds the model, and `train_steps` is the loop. It drives a `Learner`: `WholeModel` here, or
+`ReplicatedModel` for local steps. Not every step trains. Some *calibrate* a codec, some *score* preference pairs with
+the reference model, and a *closing* step after the last one only validates. *Steering* is the config with the settings
+that a run has changed while it trained. *Named sums* are a pass's auxiliary losses and statistics.
 """
 
 from __future__ import annotations
@@ -83,14 +88,14 @@ class Sample:
 
 @dataclass(frozen=True)
 class ReplayedStep:
-    """One step of a flowing round."""
+    """One step of a flowing round, in which consecutive steps overlap (see `flowing.py`)."""
 
     loss: float
     dropped_share: float
     seconds: float
     """Its equal part of the time that the round has taken."""
     sums: NamedSums = NO_SUMS
-    """Those of the microbatches that the round has learned from."""
+    """The named sums of the microbatches that the round has learned from."""
 
 
 @dataclass(frozen=True)
@@ -196,7 +201,7 @@ class Learner(Protocol):
         """Run the forward pass of a training microbatch of the step, or with the index None of a held-out one."""
 
     def update(self, lr: float | None) -> float:
-        """End the step, with None one that calibrates. Return the norm of the gradient."""
+        """End the step with an update at the rate `lr`, or with None without one. Return the gradient's norm."""
 
 
 @runtime_checkable
@@ -220,7 +225,7 @@ class Balancing(Protocol):
     """A `Learner` that follows `model.expert_balance` in a mixture whose routers have a bias."""
 
     def move_biases(self, signs: LoadSigns, steps: int) -> None:
-        """Move them after a step, or after a round of this many."""
+        """Move the routers' biases after a step, or after a round of `steps` steps."""
 
 
 @runtime_checkable
@@ -228,7 +233,7 @@ class Evaluating(Protocol):
     """A `Learner` that may validate with other weights than it trains."""
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Compute with those meanwhile."""
+        """Return a block in which the learner computes with its validation weights."""
 
 
 class WholeModel:
@@ -274,7 +279,9 @@ class WholeModel:
         if id is not None:
             keys = RowKeys.of(self._seed, id, len(inputs), range(len(inputs)))
             context = replace(context, probe=self._probe.for_pass(id.step), keys=keys)
-        if context.is_distilled:  # unlike in a mesh, a codec that learns does not learn from the base model's rows
+        if context.is_distilled:
+            # Even rows get the logits of the base model (without adapters), and odd rows those of the tuned one.
+            # Unlike in a mesh, a codec that learns does not learn from the base model's rows.
             half = partial(self._whole, inputs[1::2], context=context.of_odd_rows())
             self._expect(labels[0::2], coding)
             with torch.no_grad(), without_adapters(self._whole):
@@ -285,7 +292,7 @@ class WholeModel:
         return self._dropout.run(lambda: self._whole(inputs, context=context), id, range(len(inputs)), inputs.shape[1])
 
     def update(self, lr: float | None) -> float:
-        """End the step."""
+        """Clip the gradient and update the weights, unless `lr` is None. Return the norm before clipping."""
         norm = 0.0
         if lr is not None:
             settings = self._optimizer if self._steering is None else self._steering.at(self._step).optimizer
@@ -377,7 +384,7 @@ def train_steps(
     samples = StepSamples(tokens, train, steps)
     last = steering.total_steps
     pairs = ReferencePairs(PairPlan(train, steps))
-    best = (math.inf, first)
+    best = (math.inf, first)  # the lowest validation loss, and its step
     custom_loss = CustomLoss(train) if train.loss else None
     this_round = range(first, first + 1)
     round_sums: list[NamedSums] = []
@@ -415,36 +422,42 @@ def train_steps(
     for step in range(first, last + 1):
         began = time.perf_counter()
         closing = step == last
-        if steered is not None and any(one.step == step for one in steering.changes):
+        if steered is not None and any(change.step == step for change in steering.changes):
             train = steering.at(step).train
-            until_now = steering.after(one for one in steering.changes if one.step <= step)
+            until_now = steering.after(change for change in steering.changes if change.step <= step)
             samples = StepSamples(steered.opener.steered(tokens, until_now), train, steps)
-        half = train.validation_microbatches
+
+        # Validate.
+        validated = train.validation_microbatches
         begun = learner.begin_step(step)
         if begun:
             this_round = begun
             round_sums.clear()
-        validates = any(steps.validates(one, train.validate_every, closing=closing) for one in begun)
-        count = 2 * steps.compared if steps.checks(step) else half * validates
-        with torch.no_grad(), evaluating(learner) if count else nullcontext():
-            held_out = [one.item() for one in losses(step, Purpose.VALIDATE, count)]
-        coded = sum(held_out[:half]) / half
-        dense = sum(held_out[half:]) / half
+        validates = any(steps.validates(number, train.validate_every, closing=closing) for number in begun)
+        held_out_count = validated if validates else 0
+        if steps.checks(step):  # the held-out microbatches pass through the codec, and then again without it
+            held_out_count = 2 * steps.compared
+        with torch.no_grad(), evaluating(learner) if held_out_count else nullcontext():
+            held_out = [value.item() for value in losses(step, Purpose.VALIDATE, held_out_count)]
+        coded = sum(held_out[:validated]) / validated
+        dense = sum(held_out[validated:]) / validated
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
-        set_losses = train.set_losses(held_out[:half])
-        averaged = train.without_leak(held_out[:half])
+        set_losses = train.set_losses(held_out[:validated])
+        averaged = train.without_leak(held_out[:validated])
         validation_loss = sum(averaged) / max(1, len(averaged))
+
+        # Train.
         loss = None
         norm = None
         lr = None
         validation_tally = pairs.take_tally()
-        count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
+        step_tokens = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
         dropped = 0
         replayed = learner.replay(sample_of) if isinstance(learner, Replaying) and not closing else None
         if replayed is not None:
             loss = replayed.loss
             lr = steering.learning_rate(step)
-            dropped = round(count * replayed.dropped_share)
+            dropped = round(step_tokens * replayed.dropped_share)
             round_sums.append(replayed.sums)
         elif not closing:
             with torch.set_grad_enabled(not steps.scores(step)):
@@ -462,7 +475,7 @@ def train_steps(
                 loss,
                 norm,
                 lr or 0.0,
-                count - dropped,
+                step_tokens - dropped,
                 seconds,
                 validation_loss if validates else None,
                 check,
@@ -476,11 +489,14 @@ def train_steps(
         )
         if closing:
             break
+
+        # End early, after the steps that have begun, if the goal is reached or the validation loss has stopped falling.
         if steps.updates_before(step) > optimizer.schedule_start and train.is_learned(set_losses):
             last = min(last, begun.stop)
         if validates and train.patience:
             best = min(best, (validation_loss, step))
-            last = begun.stop if step - best[1] >= train.patience * train.validate_every else last
+            if step - best[1] >= train.patience * train.validate_every:
+                last = begun.stop
 
 
 @contextmanager
@@ -494,7 +510,7 @@ def collecting(sample: Sample, microbatches: int, take: Callable[[NamedSums], ob
 
 
 def _divergence(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-    """Return the loss of a distilled microbatch from whole logits."""
+    """Return a distilled microbatch's loss: the KL divergence between base (even rows) and tuned model (odd rows)."""
     counts = labels[1::2] >= 0
     base = logits[0::2][counts].detach().float().log_softmax(-1)
     tuned = logits[1::2][counts].float().log_softmax(-1)
@@ -505,6 +521,7 @@ def _divergence(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 
 
 def _accumulate(losses: Iterator[torch.Tensor], count: int) -> float:
+    """Backpropagate the mean of `count` losses, one at a time, and return that mean."""
     total = 0.0
     for loss in losses:
         if loss.requires_grad:
