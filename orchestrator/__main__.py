@@ -7,8 +7,8 @@ import os
 import signal
 import sys
 
+from orchestrator.environment.arguments.secret_arguments import hide_own_arguments
 from orchestrator.environment.installation.import_path import HiddenPackageError, check_packages
-from orchestrator.run.participants.secret_arguments import hide_own_arguments
 
 OLDEST_PYTHON = (3, 14)
 YOUNG_OBJECTS = 50_000

@@ -30,7 +30,7 @@ from benchmarks.testbed.netlab.nat import (
 )
 from benchmarks.testbed.netlab.router import SiteConfig
 from benchmarks.testbed.verify import relative_error, steps_lost
-from orchestrator.config.tickets import Ticket
+from orchestrator.tickets.ticket import Ticket
 
 HOMES = {
     "ann": FULL_CONE,

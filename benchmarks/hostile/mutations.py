@@ -27,9 +27,10 @@ from actors.transport.security.tls import client_context
 from actors.transport.security.vouchers import Voucher
 from actors.transport.wire.schema import Lane
 from benchmarks.hostile.connects import client_hello
-from orchestrator.config.pasted_ticket import CHECKSUM_BYTES, PREFIX
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import RunData, Ticket
+from orchestrator.environment.arguments.pasted_ticket import CHECKSUM_BYTES, PREFIX
+from orchestrator.tickets.ticket import Ticket
 
 ANSWER_S = 0.05
 """How long an attacker waits for an answer, so that the participant handles what it has sent."""

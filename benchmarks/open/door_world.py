@@ -35,7 +35,6 @@ from actors.transport.security.identity import Identity, Owner
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
@@ -46,15 +45,16 @@ from orchestrator.open_run.contributor.minimums import Machine
 from orchestrator.open_run.contributor.role import ContributorSystem
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.ending.errors import EXIT_CODES
-from orchestrator.run.joining.background import comes_back
-from orchestrator.run.joining.clock import Clock
-from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.joining.system import Run
-from orchestrator.run.joining.ticket_config import joining_config
-from orchestrator.run.operate.join import LaunchMode
 from orchestrator.testing.home import DOWN, Home
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality
+from orchestrator.tickets.joining.background import comes_back
+from orchestrator.tickets.joining.clock import Clock
+from orchestrator.tickets.joining.role import RunEnded
+from orchestrator.tickets.joining.system import Run
+from orchestrator.tickets.joining.ticket_config import joining_config
+from orchestrator.tickets.operate.join import LaunchMode
+from orchestrator.tickets.ticket import Ticket
 from tests.worlds.life.driver import ENDS
 from tests.worlds.life.program import Program, in_background, sleep
 from tests.worlds.life.system import StartsAgain

@@ -24,7 +24,7 @@ from benchmarks.open.predicted import SHIPPED
 from benchmarks.testbed.netlab.club import Friend
 from benchmarks.testbed.netlab.lab import ROOT, lab
 from benchmarks.testbed.netlab.router import SiteConfig
-from orchestrator.run.joining.clock import repeating
+from orchestrator.tickets.joining.clock import repeating
 
 TOKENIZER = "HuggingFaceTB/SmolLM2-135M"
 SIZE = (

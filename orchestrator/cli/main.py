@@ -16,9 +16,9 @@ from orchestrator.cli.completion import complete
 from orchestrator.cli.declaring import Commands, Handler, parse_with
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.cli.shared_flags import part_permissions
-from orchestrator.config.pasted_ticket import packed_tickets, with_clean_ticket
+from orchestrator.environment.arguments.pasted_ticket import packed_tickets, with_clean_ticket
+from orchestrator.environment.arguments.secret_arguments import with_piped_tickets
 from orchestrator.environment.output.standard_streams import standard_console
-from orchestrator.run.participants.secret_arguments import with_piped_tickets
 
 _METAVARS = frozenset({"FILE", "FOLDER", "CHECKPOINTS", "MODEL", "SOURCE", "STORE", "STORE|FILE", "KEY", "RUN"})
 _NAMES = frozenset({"url", "file", "model", "run"})

@@ -44,9 +44,9 @@ other club uses as many machines as it can.
 If two labs have one stage and that with the older state returns first, the run waits for the other. The job's log says
 how to give its steps up.
 
-To follow a version, read `take_part` in orchestrator/run/joining/runner.py, `HostLife`, `GuestLife` and `NextVersion`,
-and then `Duties`, `ClubLog`, `Ordering` and `Keeper`. To follow a lab's job, read `IdleRule`, `SwitchRule`,
-`SwitchingLab` and `Handover`.
+To follow a version, read `take_part` in orchestrator/tickets/joining/runner.py, `HostLife`, `GuestLife` and
+`NextVersion`, and then `Duties`, `ClubLog`, `Ordering` and `Keeper`. To follow a lab's job, read `IdleRule`,
+`SwitchRule`, `SwitchingLab` and `Handover`.
 """
 
 HOOK_MODULES = (

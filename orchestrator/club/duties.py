@@ -51,7 +51,7 @@ from orchestrator.club.versions.shared_text import DISK_SHARE, has_room, tokens_
 from orchestrator.club.versions.version_data import DATA
 from orchestrator.club.versions.withdrawn import erase_withdrawn
 from orchestrator.run.doctor.greeting import Greeter
-from orchestrator.run.joining.clock import CLOCK, Clock
+from orchestrator.tickets.joining.clock import CLOCK, Clock
 from orchestrator.trustees.key_folder import local_keys
 from orchestrator.trustees.rules import Policy
 from orchestrator.trustees.service import Trustee

@@ -46,12 +46,18 @@ from orchestrator.club.versions.room import room_for_training
 from orchestrator.club.versions.shared_text import with_shared_tokens
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.clock import logging_failures
-from orchestrator.run.joining.role import NothingToDoError, RunEnded
-from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
-from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
+from orchestrator.tickets.guest_store import RESUME, URL, with_store_if_there
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.clock import logging_failures
+from orchestrator.tickets.joining.role import NothingToDoError, RunEnded
+from orchestrator.tickets.joining.ticket_config import (
+    WHAT_IS_SENT,
+    greeter,
+    is_void,
+    known_addresses,
+    with_corpus_if_there,
+)
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.members import member_key
 from sharding.local_config import TRAINING_SPLITS
 

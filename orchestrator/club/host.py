@@ -64,11 +64,11 @@ from orchestrator.config.loading import chosen_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.digest import digest
 from orchestrator.planning.offers import Shortfall
-from orchestrator.run.joining.clock import logging_failures
-from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.names import checked_person
 from orchestrator.run.participants.report import check_report_folder, report_folder
+from orchestrator.tickets.joining.clock import logging_failures
+from orchestrator.tickets.joining.role import NothingToDoError, RunEnded
+from orchestrator.tickets.people import checked_person
 
 CALL_S = 60.0
 """The time between a waiting host's calls. One to a machine that is off holds her lobby up for seconds."""

@@ -45,8 +45,8 @@ from orchestrator.club.versions.version_sources import with_contributions
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer, Shortfall
-from orchestrator.run.participants.names import person_group
 from orchestrator.run.preparation.resolve import founding_notes, resolve_data
+from orchestrator.tickets.people import person_group
 from orchestrator.trustees.owner_hooks import owner_key
 
 

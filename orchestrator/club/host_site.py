@@ -33,7 +33,7 @@ from orchestrator.club.versions.version_data import (
 )
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.run.joining.role import StartOverError
+from orchestrator.tickets.joining.role import StartOverError
 from orchestrator.trustees.stored_runs import StoredRuns
 
 

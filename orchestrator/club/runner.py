@@ -34,18 +34,18 @@ from orchestrator.club.system import CommandSystem
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.standard_streams import finish_output
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.ending.errors import EXIT_CODES
-from orchestrator.run.joining.background import Waiting, start_other
-from orchestrator.run.joining.role import Role
-from orchestrator.run.joining.runner import take_part
-from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.slurm.job import node_count
 from orchestrator.slurm.retries import retry_alone
+from orchestrator.tickets.joining.background import Waiting, start_other
+from orchestrator.tickets.joining.role import Role
+from orchestrator.tickets.joining.runner import take_part
+from orchestrator.tickets.joining.ticket_config import prepare
+from orchestrator.tickets.ticket import Ticket
 
 OF_A_MACHINE = (
     *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy", "mesh.contacts"),

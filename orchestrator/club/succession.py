@@ -32,10 +32,11 @@ from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.decided import SOURCE
 from orchestrator.config.given import from_argument
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import RunData, Ticket
-from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.tickets.joining.clock import logging_failures
+from orchestrator.tickets.ticket import Ticket
 
 NEXT_OWNER = "next.owner"
 """The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""

@@ -61,11 +61,11 @@ from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.run.doctor.greeting import Greeter
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.clock import logging_failures
-from orchestrator.run.joining.role import NothingToDoError, Role, RunEnded, StartOverError
 from orchestrator.slurm.job import node_count
 from orchestrator.telemetry.incidents.incident import all_names, names
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.clock import logging_failures
+from orchestrator.tickets.joining.role import NothingToDoError, Role, RunEnded, StartOverError
 from orchestrator.trustees.members import FURTHER_MACHINE
 
 OVERDUE_S = 3 * rule.BEAT_S

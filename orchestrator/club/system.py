@@ -31,9 +31,9 @@ from orchestrator.planning.offers import Offer, own_offer
 from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.joining.system import JoiningSystem, RunningSystem
 from orchestrator.slurm.job import node_number
 from orchestrator.slurm.time_limit import TimeLimit
+from orchestrator.tickets.joining.system import JoiningSystem, RunningSystem
 from sharding.local_config import LocalConfig
 
 

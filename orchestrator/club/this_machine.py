@@ -27,14 +27,14 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.standard_streams import finish_output
 from orchestrator.run.ending.errors import EXIT_CODES, TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.joining.background import comes_back, start_other
-from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.joining.system import Run
 from orchestrator.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
+from orchestrator.tickets.joining.background import comes_back, start_other
+from orchestrator.tickets.joining.process_system import ProcessSystem
+from orchestrator.tickets.joining.role import RunEnded
+from orchestrator.tickets.joining.system import Run
 from tessera.errors import StartAgainError
-from tessera.process_system import ProcessSystem
 from tessera.watcher import Watcher
 
 VERSION_FLAGS = ("--continue", "--serve", "--abandon")

@@ -12,7 +12,8 @@ from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.formats.tickets import HOSTED
-from orchestrator.config.tickets import RunData, Ticket
+from orchestrator.config.invitation import RunData
+from orchestrator.tickets.ticket import Ticket
 
 
 def hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ticket:

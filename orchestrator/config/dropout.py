@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.local_checks import variants
-from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.config import ModelConfig
 from sharding.extensions import Hook

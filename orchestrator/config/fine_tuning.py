@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from orchestrator.config.given import Given
-from orchestrator.config.roster import invited_roster
+from orchestrator.config.invitation import invitation_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import EXAMPLE_ORDINARY
-from orchestrator.migrations.rosters import has_former_defaults
 from sharding.architecture import ALL_LINEAR
 
 # Usual peak learning rates. The default of a training run from scratch would erase what the model knows.
@@ -33,8 +32,8 @@ LESSON: Given = {
 
 def tuning_defaults(config: RunConfig, given: Given) -> Given:
     """Return the defaults for training a pretrained model. `config` has the settings `given`, and the model's own."""
-    roster = invited_roster(config)
-    if not config.site.trains or (roster and has_former_defaults(roster.version)):
+    invitation = invitation_of(config)
+    if not config.site.trains or (invitation and invitation.has_former_defaults):
         return {}
     size = MICROBATCH_SIZE * config.local.row_ranks
     defaults: Given = {"train.seq_len": "auto", "train.num_microbatches": max(MICROBATCHES, config.layout.replicas)}

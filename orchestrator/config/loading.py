@@ -34,6 +34,7 @@ from orchestrator.config.given import (
     verbatim,
 )
 from orchestrator.config.inherited import as_written, plain_settings
+from orchestrator.config.invitation import invitation_of
 from orchestrator.config.job_files import missing_warnings, upload_warnings
 from orchestrator.config.local_checks import with_fp8_allowed
 from orchestrator.config.named_parts import allow_named, allow_remembered
@@ -41,7 +42,6 @@ from orchestrator.config.new_architecture import with_architecture
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_known_splits, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
-from orchestrator.config.roster import invited_roster
 from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import sections, user_settings
@@ -50,7 +50,6 @@ from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.migrations.old_settings import OldSettings
-from orchestrator.migrations.rosters import former_defaults, has_former_defaults
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.config import tracker_defaults
@@ -270,8 +269,8 @@ def _composed(given: Given) -> RunConfig:
     config = _with_default_length(with_stretched_positions(with_model(config, given), given), given)
     if given.get("data.field") == "text" and "data.has_named_field" not in given:
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, has_named_field=True))
-    if (roster := invited_roster(config)) and has_former_defaults(roster.version):
-        former = former_defaults(config.model, config.mesh.profile, given)
+    if invitation := invitation_of(config):
+        former = invitation.defaults(config, given)
         if former.keys() - given.keys():
             return _composed(former | given)
     return with_derived_defaults(with_default_codec(config, given), given)

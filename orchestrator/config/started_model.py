@@ -11,7 +11,7 @@ import yaml
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.given import Given
-from orchestrator.config.roster import ticket_settings
+from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.run_config import RunConfig
 from sharding.config import NO_OWN_BLOCK, ModelConfig
 

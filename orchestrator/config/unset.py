@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from orchestrator.config.extension import kind_of_run
-from orchestrator.config.roster import invited_roster
+from orchestrator.config.invitation import invitation_of
 from orchestrator.config.run_config import SLURM, RunConfig
-from orchestrator.migrations.rosters import has_fixed_defaults
 from sharding.codecs.formats import codec_method
 from sharding.local_config import SPLITS
 from sharding.plan.steering import CHECKPOINT_INTERVAL, MODEL_SHARE, SNAPSHOT_INTERVAL
@@ -33,7 +32,7 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
     site = config.site
     if command not in ("train", "simulate") or not (site.trains and site.chooses_start):
         return []
-    if (roster := invited_roster(config)) and has_fixed_defaults(roster.version):
+    if (invitation := invitation_of(config)) and invitation.has_fixed_defaults:
         return []
     is_open = kind_of_run(config).admits_members
     keys = [COMPILE]

@@ -98,6 +98,7 @@ from orchestrator.run.participants.launcher import (
     launch,
     own_devices,
 )
+from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.renewals import PeriodicRenewal
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
@@ -112,7 +113,6 @@ from orchestrator.run.participants.report import (
     show_report,
     show_scores,
 )
-from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config

@@ -9,13 +9,13 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from orchestrator.environment.arguments.secret_arguments import conceal, reveal
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.joining.ticket_file import without_secret
-from orchestrator.run.participants.secret_arguments import conceal, reveal
 from orchestrator.slurm.job import SlurmError, job_fields, node_count, on_each_node, without_options
 from orchestrator.slurm.requeue import is_preempted
 from orchestrator.slurm.retries import with_retries
+from orchestrator.tickets.joining.ticket_file import without_secret
 
 TICKETS = "TESSERA_SEAT_TICKETS"
 """The variable that carries the tickets to the nodes. Every user of a node could read them in an argument."""

@@ -29,6 +29,7 @@ from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import EXIT_CODES, RunFailedError
 from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.run.participants.founding import founding_signature, genesis_of
+from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.report import (
     Watch,
     check_report_folder,
@@ -38,7 +39,6 @@ from orchestrator.run.participants.report import (
     show_report,
 )
 from orchestrator.run.participants.site_shares import held_before
-from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.run.participants.specs import fault_schedule, initial_specs
 from orchestrator.run.preparation.pretrained_start import fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config

@@ -19,9 +19,9 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.seals.sealed_run import invited_sealing, readers, stores_of
+from orchestrator.artifacts.seals.sealed_run import readers, stores_of
+from orchestrator.config.invitation import Sealing, invited_sealing
 from orchestrator.config.loading import config_hash
-from orchestrator.config.roster import Sealing
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.telemetry.records.genesis import Genesis

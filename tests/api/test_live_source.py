@@ -8,8 +8,8 @@ import torch
 import tessera
 import tessera.nn
 from orchestrator.config.loading import as_yaml, load
-from orchestrator.run.operate import ticket
-from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.operate import ticket
 from tessera import ConfigError, RunError
 from tessera.testing import reference, simulate
 from tests.api.plain_grpo import CONFIG, PLAIN, counting, plain_losses, record

@@ -9,15 +9,15 @@ import pytest
 import tessera
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining import system
-from orchestrator.run.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.joining import system
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.ticket import Ticket
 from sharding import parts
 from sharding.codec_ends import CodecEnds
 from tessera import consent, registry
 from tests.orchestrator.config.resolved import load_resolved
-from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
+from tests.orchestrator.tickets.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 KINDS = sorted(parts.BUILT_IN.keys() - {"schedule"})  # no participant runs a schedule
 

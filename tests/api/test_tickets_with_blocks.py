@@ -12,14 +12,14 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining import system
-from orchestrator.run.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.joining import system
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.ticket import Ticket
 from sharding.parts import PartError, find_part, load_part
 from tessera import consent
 from tests.orchestrator.config.resolved import load_resolved
-from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
+from tests.orchestrator.tickets.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from actors.participant.process import ParticipantProcess
 from actors.transport.connections import address, sockets
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.config.tickets import reachable_addresses
+from orchestrator.tickets.ticket import reachable_addresses
 from sharding.plan.partition import partition, unassigned_stage
 from tests.integration.test_large_mesh import until
 from tests.integration.test_participant_process import quick  # noqa: F401

@@ -12,7 +12,7 @@ from actors.steps.shared.events import Received
 from actors.steps.shared.pardons import pardons_error
 from actors.steps.shared.verdict import convictions_error, signed
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.operate.owner import pardon_for
+from orchestrator.run.operate.pardon import pardon_for
 from tests.worlds.months.audit import audit
 from tests.worlds.months.story import Feature, Story
 from tests.worlds.months.world import MonthsWorld

@@ -24,8 +24,8 @@ from actors.participant import process, process_lifetime
 from actors.participant.process import ParticipantProcess
 from orchestrator.cli.main import parse_arguments
 from orchestrator.config.loading import load
-from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.site_tickets import checked_roster, site_specs
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 

@@ -17,12 +17,12 @@ from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.club.log.head import current_notice
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.ticket_config import is_renewed, prepare
-from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.site_tickets import site_specs
+from orchestrator.tickets.ticket import Ticket
 from tessera.own_parts import prepared
 from tests.orchestrator.club.homes import UnmeasuredSystem
 from tests.releases.clubs import state_home

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from orchestrator.config.tickets import Ticket
+from orchestrator.tickets.ticket import Ticket
 
 
 def store_as_released(folder: Path, *, before_0_12: bool = False) -> None:

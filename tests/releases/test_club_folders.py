@@ -15,7 +15,7 @@ from checkpoint.format.seal import OWNER
 from orchestrator.cli.main import main
 from orchestrator.club.formats.notice import stored_notice
 from orchestrator.club.formats.tickets import is_of_club
-from orchestrator.config.tickets import Ticket
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.releases.clubs import HOST, INVITED, MOMENTS, PEOPLE, site_folder, state_home, unpack_club

@@ -16,7 +16,7 @@ from checkpoint.format.seal import OWNER
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.log.head import later_head, stored_head
-from orchestrator.config.tickets import Ticket
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.orchestrator.club.homes import Homes, Machines

@@ -16,8 +16,8 @@ from checkpoint.format.seal import OWNER
 from checkpoint.sealing.format.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.log.head import current_notice
-from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.site_tickets import site_specs
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.rules import Policy
 from orchestrator.trustees.service import Trustee

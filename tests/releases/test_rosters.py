@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.config.roster import ROSTER, read_roster
 from orchestrator.config.run_config import ConfigError
-from orchestrator.migrations.rosters import BEFORE_0_12, OF_0_12
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.migrations.rosters import BEFORE_0_12, OF_0_12
+from orchestrator.tickets.roster import ROSTER, read_roster
+from orchestrator.tickets.site_tickets import site_genesis, site_specs
 from tests.releases.conftest import RELEASES, UP_TO_0_12, only
 
 INVITATION = Path("invitation")

@@ -31,19 +31,19 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.run_settings import flat
-from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.report import Report
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.site_tickets import site_genesis, site_specs
+from orchestrator.tickets.ticket import Ticket
 from tests.orchestrator.config.resolved import load_resolved
 from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine

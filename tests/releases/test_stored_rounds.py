@@ -24,7 +24,7 @@ from orchestrator.cli.main import main
 from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.report import continues_report
-from orchestrator.run.participants.site_tickets import site_specs
+from orchestrator.tickets.site_tickets import site_specs
 from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.sections import Sections

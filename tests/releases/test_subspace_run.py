@@ -19,7 +19,7 @@ from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.joining.last_join import last_join
+from orchestrator.tickets.joining.last_join import last_join
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.model.sampling import GREEDY
 from tests.releases.clubs import state_home

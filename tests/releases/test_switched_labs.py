@@ -25,8 +25,8 @@ from orchestrator.club.formats.notice import CutStart
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_seats
 from orchestrator.club.switching.progress import Progress
-from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.site_tickets import site_specs
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.releases.labs import HOST, LABS, job_config, log_in, site_folder

@@ -28,6 +28,7 @@ EXTENSIONS = (
     "orchestrator.preference_pairs",
     "orchestrator.readers",
     "orchestrator.slurm",
+    "orchestrator.tickets",
     "orchestrator.trustees",
     "sharding.compression",
     "sharding.generation",

@@ -51,6 +51,7 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "orchestrator.lessons",
     "orchestrator.preference_pairs",
     "orchestrator.readers",
+    "orchestrator.tickets",
     "orchestrator.trustees",
     "sharding.compression",
     "sharding.generic",
@@ -139,6 +140,12 @@ def test_a_report_without_a_ledger_keeps_the_genesis_for_the_next_driver(tmp_pat
     (folder / LEDGER).touch()
     with pytest.raises(MissingExtensionError, match=r"The ledger .* needs an extension"):
         records_class().decisions_in(folder)
+
+
+def test_an_invitation_is_refused(tmp_path, no_extensions):
+    no_extensions()
+    with pytest.raises(MissingExtensionError, match=r"mesh\.invitation_dir needs an extension"):
+        load(None, [f"mesh.invitation_dir={tmp_path}"])
 
 
 @pytest.mark.slow

@@ -43,7 +43,11 @@ MODULES = (
         "orchestrator.club.operate.trustee_actions",
         "orchestrator.run.driver",
     ),
-    *("orchestrator.run.operate.join", "orchestrator.club.operate.hosting", "orchestrator.club.operate.hosted_join"),
+    *(
+        "orchestrator.tickets.operate.join",
+        "orchestrator.club.operate.hosting",
+        "orchestrator.club.operate.hosted_join",
+    ),
     *("fsspec", "pyarrow", "pydantic.v1", "wandb", "tests.sharding.support.audit"),
 )
 READY = b"ready\n"

@@ -20,8 +20,8 @@ from actors.transport.security.tls import client_context
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
-from orchestrator.config.tickets import Ticket
 from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.tickets.ticket import Ticket
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, Cluster, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Protocol
 
 from actors.run_events.base import RunEvent
@@ -21,8 +20,8 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.artifacts.seals.doubts import own_public_key
 from orchestrator.config.extension import kind_of_run
-from orchestrator.config.roster import ROSTER, Sealing, read_roster
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.invitation import invited_sealing
+from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.records.genesis import Genesis
 from sharding.extensions import Hook
 
@@ -85,17 +84,6 @@ def _sealed_by_default(config: RunConfig, resumed: Manifest | None) -> Checkpoin
     return replace(settings, trustees=[OWNER]) if kind_of_run(config).is_sealed_unasked(saved) else settings
 
 
-def sealed_for_sites(config: RunConfig, folder: Path) -> RunConfig:
-    """Return the config of an invitation, whose owner is the trustee unless it names others.
-
-    Sites may still have the roster of an earlier, plain invitation in this folder. That run stays plain.
-    """
-    is_plain = (folder / ROSTER).exists() and invited_sealing(folder) is None
-    if config.checkpoint.is_sealed or is_plain:
-        return config
-    return replace(config, checkpoint=replace(config.checkpoint, trustees=[OWNER]))
-
-
 def chosen_threshold(manifest: Manifest) -> int:
     """Return the threshold of a checkpoint if somebody has chosen it; 0 if it is the default, or there is none."""
     terms = manifest.seal
@@ -125,13 +113,6 @@ def owner_of(config: RunConfig) -> str:
         sealing = invited_sealing(config.site.folder)
         return sealing.keys.get(OWNER, "") if sealing else ""
     return own_public_key()
-
-
-def invited_sealing(folder: Path) -> Sealing | None:
-    """Return how the invitation in a folder is sealed; None if it is plain, or cannot be read."""
-    with contextlib.suppress(ConfigError):  # the start verifies the roster, and says what is wrong with it
-        return read_roster(folder, verify=False).sealed
-    return None
 
 
 def stores_of(settings: CheckpointConfig) -> list[str]:

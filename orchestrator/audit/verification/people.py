@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 from checkpoint.format.names import ascii_name
-from orchestrator.run.participants.names import SITE_NAME
+from orchestrator.tickets.people import SITE_NAME
 
 
 def people_of(names: Mapping[str, str], groups: Mapping[str, str]) -> dict[str, str]:

@@ -13,7 +13,8 @@ from orchestrator.cli.shared_flags import (
     add_config_arguments,
     read_config,
 )
-from sharding.extensions import Hook
+from orchestrator.environment.arguments.pasted_ticket import is_ticket
+from sharding.extensions import Hook, MissingExtensionError
 
 if TYPE_CHECKING:
     from orchestrator.config.run_config import RunConfig
@@ -54,19 +55,13 @@ def declare(commands: Commands) -> None:
 
 
 def _doctor(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.config.tickets import is_ticket
-
-    if options.set and is_ticket(options.set[0]):
-        return _check_for_ticket(options, console)
-    return _check_for_config(options, console)
-
-
-def _check_for_config(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.run.doctor.checkup import show_findings
     from orchestrator.run.doctor.device_proof import show_proof
     from tessera.dry_run import check_preparation, print_settings
     from tessera.own_parts import prepared
 
+    if options.set and is_ticket(options.set[0]):  # as a wrong setting, its secret would be repeated in the error
+        raise MissingExtensionError.needed_by("A ticket")
     config = read_config("doctor", options)
     if options.dry_run:
         check_preparation(config)
@@ -78,25 +73,4 @@ def _check_for_config(options: argparse.Namespace, console: Console) -> int:
     further = (finding for check in checks for finding in check(config))
     return show_findings(
         prepared(config, places=()), options.reach, as_json=options.json, console=console, further=further
-    )
-
-
-def _check_for_ticket(options: argparse.Namespace, console: Console) -> int:
-    """Check this machine, and ask the run's participants whether they accept it. The ticket stays unused."""
-    from orchestrator.config.tickets import Ticket
-    from orchestrator.run.doctor.checkup import show_findings
-    from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, known_addresses, prepare
-    from sharding.parts import find_part
-
-    if options.device:
-        raise ValueError("`tessera doctor --device` checks only this machine: leave the ticket out.")
-    text, *settings = options.set
-    ticket = Ticket.decode(text, is_renewed)
-    folder = prepare(ticket)
-    config = joining_config(ticket, folder, settings)
-    for part in config.custom_parts:
-        find_part(*part)
-    known = [*known_addresses(ticket, folder, config.mesh), *options.reach]
-    return show_findings(
-        config, known, greeter(ticket, folder), as_json=options.json, console=console, measured=options.reach
     )

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from orchestrator.cli.commands.join import JoinPart, JoinRequest, flag_settings
 from orchestrator.cli.declaring import Commands
 from orchestrator.club.formats.tickets import is_of_club
+from orchestrator.tickets.commands.join import JoinPart, JoinRequest, flag_settings
 
 if TYPE_CHECKING:
-    from orchestrator.config.tickets import Ticket
+    from orchestrator.tickets.ticket import Ticket
 
 
 def extend(commands: Commands) -> None:
@@ -127,9 +127,10 @@ def _refuse_guests_flags(options: argparse.Namespace, folder: Path) -> None:
 def _declare_lab(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.club.founding.joining import declare_lab
     from orchestrator.config.job_files import check_folder_outside_job
-    from orchestrator.config.tickets import Ticket, is_ticket
-    from orchestrator.run.joining.ticket_config import is_renewed
-    from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
+    from orchestrator.environment.arguments.pasted_ticket import is_ticket
+    from orchestrator.tickets.joining.ticket_config import is_renewed
+    from orchestrator.tickets.joining.ticket_file import TICKET_FILE, read_tickets
+    from orchestrator.tickets.ticket import Ticket
 
     check_folder_outside_job("join --sites")
     settings = [*flag_settings(options), *options.set]

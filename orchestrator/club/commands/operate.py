@@ -79,7 +79,7 @@ def _ticket(options: argparse.Namespace, console: Console, otherwise: Handler) -
     if not (options.renew or has_joined()):
         return otherwise(options, console)
     from orchestrator.club.operate.host_tickets import print_club_tickets
-    from orchestrator.run.operate.ticket import TicketOptions
+    from orchestrator.tickets.operate.ticket import TicketOptions
 
     if print_club_tickets(typed_options(TicketOptions, options), time.time(), renews=options.renew):
         return 0

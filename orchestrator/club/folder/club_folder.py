@@ -30,9 +30,9 @@ from orchestrator.club.log.state import ClubState
 from orchestrator.config.run_config import ConfigError
 from orchestrator.inference.gateway.choices import Choice
 from orchestrator.ledger.ledger_file import NAME, Ledger, LedgerFile
-from orchestrator.run.participants.guest_store import RESUME, URL
 from orchestrator.telemetry.records.genesis import RunIdentity
 from orchestrator.telemetry.report_folders import REBUILT
+from orchestrator.tickets.guest_store import RESUME, URL
 from orchestrator.trustees.stored_runs import StoredRuns
 
 

@@ -18,7 +18,7 @@ from orchestrator.club.log.head import FILE as HEAD
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.names import free_name, person_group
+from orchestrator.tickets.people import free_name, person_group
 from orchestrator.trustees.members import FURTHER_MACHINE
 
 # In the host's folder. The last two are folders with a file for each name, so that commands need no lock.

@@ -14,7 +14,7 @@ from pathlib import Path
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import labs_folder
-from orchestrator.run.joining.system import RunningSystem
+from orchestrator.tickets.joining.system import RunningSystem
 
 _FILE = "relay.addresses"
 """The file in the folder of a lab's first box. Its first line has the present address, and each other a former one."""

@@ -25,7 +25,7 @@ from orchestrator.config.given import from_argument, from_stored
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.yaml_text import read_config_file, read_yaml_text
 from orchestrator.migrations.setting_names import RETIRED
-from orchestrator.run.joining.last_join import last_join
+from orchestrator.tickets.joining.last_join import last_join
 
 SOURCES = {"data.source", "data.mix"}
 OF_A_LAB = (

@@ -17,9 +17,9 @@ from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, is_worse, loss_before, version_of
 from orchestrator.club.trustees.choice import trustee_names, who_can_open
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.joining.clock import CLOCK, Clock
 from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 

@@ -34,12 +34,12 @@ from checkpoint.storage.s3 import S3Service
 from orchestrator.club.formats.charters import obeys
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SignedCut
 from orchestrator.club.formats.versions import Phase, Version, VersionState, version_of
-from orchestrator.config.roster import Roster, sealing_in
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import RunData
 from orchestrator.migrations import notices
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
+from orchestrator.tickets.roster import Roster, sealing_in
 from sharding.plan.splits import as_stored
 
 SIGNED = b"tessera/notice/1\n"

@@ -14,7 +14,6 @@ from orchestrator.club.formats.notice import Notice, write_founders
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments
-from orchestrator.config.tickets import Ticket
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.fingerprint import has_same_corpora
@@ -22,6 +21,7 @@ from orchestrator.data.samples.source import describe
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.tickets.ticket import Ticket
 
 
 def names_corpus(settings: Sequence[str]) -> bool:

@@ -46,8 +46,8 @@ from orchestrator.club.switching.progress import Progress
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.majority_cuts import share_lines
-from orchestrator.run.participants.names import person_group
 from orchestrator.telemetry.incidents.incident import all_names
+from orchestrator.tickets.people import person_group
 
 
 @dataclass(frozen=True)

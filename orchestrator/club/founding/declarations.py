@@ -18,7 +18,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.machines.participants_file import SPEEDS, ParticipantEntry, SiteEntry, read_sites
-from orchestrator.run.participants.names import person_group
+from orchestrator.tickets.people import person_group
 from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.splits import DEGREES, Degrees
 

@@ -50,12 +50,12 @@ from orchestrator.club.system import SYSTEM, System
 from orchestrator.club.tickets import hosted_ticket
 from orchestrator.config.loading import chosen_values
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import only_join
-from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.people import checked_person, person_group
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.key_folder import KeyFolder
 from sharding.plan.splits import Degrees, as_stored
 

@@ -48,12 +48,12 @@ from orchestrator.config.given import from_argument
 from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.sources import from_arguments, with_whole_values
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.planning.machines.participant import CORES_A_CARD
-from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
+from orchestrator.tickets.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.members import member_key
 from sharding.plan.splits import Degrees
 from sharding.pretrained.hub import is_model_source

@@ -17,11 +17,11 @@ from orchestrator.club.life.events import Present
 from orchestrator.club.switching.cuts import labs_of, with_layout
 from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts, majority_cuts, share_lines, unmet_need
 from orchestrator.planning.offers import DeclaredOffer, Shortfall, chosen_cut
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.ticket import Ticket
 from sharding.plan.layer_shares import LayerShares
 
 _LEAVE_IT_OUT = "Set layout.majority_cuts=false to train with one cut."

@@ -23,9 +23,9 @@ from orchestrator.club.log.head import FILE, Head, proven_head, stored_head
 from orchestrator.club.log.rules import changed
 from orchestrator.club.people.governance import request_lines
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Ticket
-from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.tickets.joining.ticket_config import is_renewed
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.members import member_key
 
 

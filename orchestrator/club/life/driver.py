@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from orchestrator.club.life.events import Effect, Event
-from orchestrator.run.joining.clock import repeating
+from orchestrator.tickets.joining.clock import repeating
 
 log = logging.getLogger("tessera.hosting")
 TICK_S = 1.0

@@ -9,7 +9,7 @@ from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Application, Notice
 from orchestrator.club.life.goals import Goal
 from orchestrator.planning.offers import Shortfall
-from orchestrator.run.joining.role import RunEnded
+from orchestrator.tickets.joining.role import RunEnded
 
 Present = Mapping[str, Application]
 """The machines that wait, by peer id, in the order in which they came."""

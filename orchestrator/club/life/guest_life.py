@@ -9,7 +9,7 @@ from enum import Enum, auto
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.life import events as life
-from orchestrator.run.joining.role import RunEnded
+from orchestrator.tickets.joining.role import RunEnded
 
 WATCH_S = 10.0
 """How often a guest polls the others for their notices (signed announcements of a run) while her run is stalled."""

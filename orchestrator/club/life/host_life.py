@@ -12,8 +12,8 @@ from orchestrator.club.formats.notice import Notice
 from orchestrator.club.life import events as life
 from orchestrator.club.life.goals import Goal, HostRequest, NoRoom, Refusal, Resume, needs_new_run, next_goal
 from orchestrator.planning.offers import Shortfall
-from orchestrator.run.joining.role import RunEnded
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.joining.role import RunEnded
 
 TELL_S = 10.0
 """The time that the founders have to fetch their notice. Whoever misses it gets it from the host's run, later."""

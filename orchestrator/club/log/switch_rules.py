@@ -20,7 +20,7 @@ from orchestrator.club.formats.notice import OF_A_START, CutStart, Notice
 from orchestrator.club.log.changes import CutAnew, SignCuts, SwitchCut
 from orchestrator.club.log.run_rules import commit_of
 from orchestrator.club.log.state import ClubState, signed_notice
-from orchestrator.config.roster import voters_of
+from orchestrator.run.participants.founding import voters_of
 from orchestrator.telemetry.records.genesis import fingerprint
 from orchestrator.trustees.members import FURTHER_MACHINE
 from orchestrator.trustees.stored_runs import endorsement_text

@@ -23,8 +23,8 @@ from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import is_locked
 from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.club.folder.stored_state import PAGE_JOBS
-from orchestrator.run.joining.background import PROGRAM, STARTED_AGAIN
-from orchestrator.run.participants.secret_arguments import conceal
+from orchestrator.environment.arguments.secret_arguments import conceal
+from orchestrator.tickets.joining.background import PROGRAM, STARTED_AGAIN
 
 MAX_SHOWN = 1 << 15
 """The page gets this many bytes of the end of an output."""

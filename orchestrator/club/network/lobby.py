@@ -24,7 +24,7 @@ from orchestrator.club.folder.host_record import Training
 from orchestrator.club.formats.notice import Application, Correction, Notice
 from orchestrator.club.life import events as life
 from orchestrator.club.life.events import Present
-from orchestrator.run.joining.clock import CLOCK, Clock
+from orchestrator.tickets.joining.clock import CLOCK, Clock
 
 log = logging.getLogger("tessera.hosting")
 MAX_FAILURE = 400

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from orchestrator.club.folder.club_folder import ClubFolder
     from orchestrator.config.run_config import RunConfig
     from orchestrator.run.doctor.finding import Finding
-    from orchestrator.run.operate.ticket import TicketTerms
+    from orchestrator.tickets.operate.ticket import TicketTerms
 
 
 def status_lines(run_id: str, status: MeshStatus) -> Iterable[str]:
@@ -36,7 +36,7 @@ def ticket_terms(config_text: str, is_for_site: bool) -> TicketTerms | None:
     if not yaml.safe_load(config_text)["mesh"].get("hosted"):
         return None
     from orchestrator.club.formats.tickets import HOSTED
-    from orchestrator.run.operate.ticket import TicketTerms
+    from orchestrator.tickets.operate.ticket import TicketTerms
 
     return TicketTerms(HOSTED)
 

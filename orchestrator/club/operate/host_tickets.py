@@ -15,7 +15,8 @@ from orchestrator.club.folder.host_record import Training, hosted_here
 from orchestrator.club.succession import is_succeeded
 from orchestrator.club.tickets import hosted_ticket
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.operate.ticket import (
+from orchestrator.tickets.guest_store import URL, rights_advice, shared_url
+from orchestrator.tickets.operate.ticket import (
     TicketOptions,
     explain,
     installation_from,
@@ -23,9 +24,8 @@ from orchestrator.run.operate.ticket import (
     new_name,
     print_commands,
 )
-from orchestrator.run.participants.guest_store import URL, rights_advice, shared_url
-from orchestrator.run.participants.names import checked_person, person_group
-from orchestrator.run.participants.site_shares import site_group
+from orchestrator.tickets.people import checked_person, person_group
+from orchestrator.tickets.site_groups import site_group
 
 
 def print_club_tickets(options: TicketOptions, now: float, *, renews: bool = False) -> bool:

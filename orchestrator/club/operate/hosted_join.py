@@ -11,11 +11,11 @@ from orchestrator.club import runner
 from orchestrator.club.backup import remember_command
 from orchestrator.club.system import CommandSystem
 from orchestrator.club.this_machine import ThisMachine
-from orchestrator.config.tickets import Ticket
-from orchestrator.run.joining.background import service_unit, start_in_background
-from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
-from orchestrator.run.operate.join import LaunchMode
+from orchestrator.tickets.joining.background import service_unit, start_in_background
+from orchestrator.tickets.joining.ticket_config import prepare
+from orchestrator.tickets.operate.join import LaunchMode
+from orchestrator.tickets.ticket import Ticket
 
 
 def join_hosted(

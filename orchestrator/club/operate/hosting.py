@@ -23,7 +23,7 @@ from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.checkup import warn_of_unused_proxies
-from orchestrator.run.joining.background import service_unit
+from orchestrator.tickets.joining.background import service_unit
 from tessera import runs
 from tessera.dry_run import check_run
 from tessera.own_parts import prepared

@@ -45,8 +45,8 @@ from orchestrator.club.switching.cut_text import later_cut_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.run.control.change_effects import described_return
-from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.people import checked_person, person_group
 from orchestrator.trustees.key_folder import KeyFolder, local_keys
 from orchestrator.trustees.members import FURTHER_MACHINE, member_key
 from orchestrator.trustees.stored_runs import endorsement_text

@@ -21,8 +21,8 @@ from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.tickets.joining.clock import CLOCK, Clock
 from orchestrator.trustees.members import FURTHER_MACHINE
 
 LOOK_S = 1.0

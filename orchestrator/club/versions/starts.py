@@ -33,18 +33,18 @@ from orchestrator.club.trustees.choice import hosted_trustees
 from orchestrator.club.versions.fallback import serving_after, signed_lists
 from orchestrator.club.versions.room import lack_of_room
 from orchestrator.config.checks import check
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.tickets import RunData
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, chosen_cut
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
-from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_service, shared_url
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.tickets.guest_store import RESUME, RULES, URL, shared_service, shared_url
 from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import partition, trained_parameters

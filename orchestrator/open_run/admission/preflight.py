@@ -28,7 +28,7 @@ from orchestrator.environment.output.shareable import shareable
 from orchestrator.open_run.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
 from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.open_run.public_page.offered_wheel import NO_INSTALL, OWN_CODE, WITHHELD, offered_wheel
-from orchestrator.run.participants.site_tickets import checked_roster
+from orchestrator.tickets.site_tickets import checked_roster
 
 TIMEOUT_S = 5.0
 MAX_PAGE_BYTES = 1 << 16

@@ -25,8 +25,8 @@ from actors.transport.connections.sockets import lan_host
 from actors.transport.connections.version import PROTOCOL
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import RunData, Ticket, reachable_addresses
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
 from orchestrator.environment.installation.versions import VERSION
@@ -57,10 +57,11 @@ from orchestrator.open_run.public_page.costs import joining_costs
 from orchestrator.open_run.public_page.credit import CreditWatch
 from orchestrator.open_run.public_page.folder import readers_url
 from orchestrator.open_run.public_page.run_state import RunState
-from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.report import report_folder
 from orchestrator.run.participants.run_settings import shared_settings_of
-from orchestrator.run.participants.site_tickets import checked_roster
+from orchestrator.tickets.guest_store import shared_service
+from orchestrator.tickets.site_tickets import checked_roster
+from orchestrator.tickets.ticket import Ticket, reachable_addresses
 
 log = logging.getLogger("tessera.door")
 TICKET_DAYS = 30

@@ -7,8 +7,8 @@ import os
 
 from rich.console import Console
 
-from orchestrator.cli.commands.join import JOINED_RUN, JoinPart, JoinRequest
 from orchestrator.cli.declaring import Commands, Handler
+from orchestrator.tickets.commands.join import JOINED_RUN, JoinPart, JoinRequest
 
 
 def extend(commands: Commands) -> None:
@@ -39,7 +39,7 @@ class _Contributing(JoinPart):
     def join_without_ticket(self, request: JoinRequest, console: Console) -> int | None:
         from orchestrator.config.suggestions import quoted
         from orchestrator.open_run.admission.line import PublicLine, is_public_line
-        from orchestrator.run.joining.background import STARTED_AGAIN
+        from orchestrator.tickets.joining.background import STARTED_AGAIN
 
         options = request.options
         # A command that has started itself again has stored the account, whose file may be gone by now.

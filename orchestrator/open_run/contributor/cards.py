@@ -21,13 +21,13 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import joined_folder
 from actors.transport.security.identity import Identity
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.arguments.secret_arguments import conceal
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.messages import Terms
 from orchestrator.open_run.contributor.account import Account
 from orchestrator.open_run.contributor.minimums import Machine, disk_room, fitting_settings
-from orchestrator.run.joining.background import PROGRAM, STARTED_AGAIN
 from orchestrator.run.local.join_lock import FURTHER_SEAT, present_joins
-from orchestrator.run.participants.secret_arguments import conceal
+from orchestrator.tickets.joining.background import PROGRAM, STARTED_AGAIN
 from sharding.measurement.card_lists import CUDA, card_id, card_variable, complete_lists, only_card
 
 VISIBLE = CUDA

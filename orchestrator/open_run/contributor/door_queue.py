@@ -12,9 +12,9 @@ from orchestrator.open_run.admission.client import DoorClient, NoDoorError
 from orchestrator.open_run.admission.door import ask_again_s
 from orchestrator.open_run.admission.messages import ENDED, Answer, Terms
 from orchestrator.open_run.contributor.display import Standing
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.clock import Clock
 from orchestrator.telemetry.format.text import duration
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.clock import Clock
 
 RETRY_S = 10.0
 """The seconds between two requests while no door answers."""

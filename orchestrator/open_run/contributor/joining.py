@@ -24,10 +24,10 @@ from orchestrator.open_run.contributor.cards import (
 from orchestrator.open_run.contributor.display import standing_line
 from orchestrator.open_run.contributor.door_queue import RunFinishedError
 from orchestrator.open_run.contributor.role import ContributorMachine, ContributorRole, ContributorSystem, limits_config
-from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
-from orchestrator.run.joining.runner import join_checked
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
-from orchestrator.run.operate.join import LaunchMode
+from orchestrator.tickets.joining.background import Waiting, service_unit, start_in_background
+from orchestrator.tickets.joining.runner import join_checked
+from orchestrator.tickets.operate.join import LaunchMode
 
 STOPPED = 130
 

@@ -14,13 +14,14 @@ from actors.shards.memory_fit import FreeMemory
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.free_space import free_bytes
 from orchestrator.config.given import from_argument
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import Terms
 from orchestrator.planning.offers import measured_device
-from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.telemetry.format.text import size
+from orchestrator.tickets.joining.ticket_config import joining_config
+from orchestrator.tickets.ticket import Ticket
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,6 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Terms
@@ -46,13 +45,14 @@ from orchestrator.open_run.contributor.minimums import (
     shortfalls,
 )
 from orchestrator.open_run.migrations.contributor_folders import take_over_former_folders
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.last_join import remember_join, remembered_settings
-from orchestrator.run.joining.role import RunEnded, StartOverError
-from orchestrator.run.joining.system import RunningSystem
-from orchestrator.run.joining.ticket_config import REPORTS
-from orchestrator.run.joining.ticket_holder import joined_site
-from tessera.process_system import ProcessSystem
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.last_join import remember_join, remembered_settings
+from orchestrator.tickets.joining.process_system import ProcessSystem
+from orchestrator.tickets.joining.role import RunEnded, StartOverError
+from orchestrator.tickets.joining.system import RunningSystem
+from orchestrator.tickets.joining.ticket_config import REPORTS
+from orchestrator.tickets.joining.ticket_holder import joined_site
+from orchestrator.tickets.ticket import Ticket
 
 NEWS_S = 15.0
 """The seconds between two requests to a door while this machine works."""

@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 
 from actors.participant.storage.state_dir import joined_folders
-from orchestrator.config.tickets import Ticket
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.tickets.ticket import Ticket
 
 
 def take_over_former_folders(folder: Path, ticket: Ticket, start: str) -> None:

@@ -18,7 +18,7 @@ from orchestrator.environment.output.plain_names import visible
 from sharding.plan.steering import MIX, Change
 
 if TYPE_CHECKING:
-    from orchestrator.run.operate.ticket import TicketTerms
+    from orchestrator.tickets.operate.ticket import TicketTerms
 
 
 def credit_line(folder: Path) -> str:
@@ -67,8 +67,8 @@ def ticket_terms(config_text: str, is_for_site: bool) -> TicketTerms | None:
     """Return the terms of a contributor, who gets no store; None for a founder, and in a closed run."""
     if is_for_site or not yaml.safe_load(config_text)["layout"].get("reserved_stages"):
         return None
-    from orchestrator.run.operate.ticket import TicketTerms
     from orchestrator.run.participants.run_settings import shared_settings
+    from orchestrator.tickets.operate.ticket import TicketTerms
 
     note = "This run is open, so the ticket makes a contributor. With --site, it makes a founder."
     return TicketTerms(shared_settings(config_text), [note], has_own_share=True)

@@ -11,7 +11,7 @@ from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.run.control.run_connection import load_owner
 from orchestrator.run.local.active_runs import find_run
-from orchestrator.run.operate.ticket import installation_from
+from orchestrator.tickets.operate.ticket import installation_from
 
 
 def print_public_line(

@@ -65,7 +65,7 @@ from orchestrator.run.checkpoints.held_out import about_validation, held_out_aft
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
 from orchestrator.run.checkpoints.store_choice import follows_choice, given_up
 from orchestrator.run.ending.errors import AlreadyFinishedError
-from orchestrator.run.participants.site_tickets import checked_roster
+from orchestrator.run.participants.other_sites import tickets_of
 from sharding.columns import columns_of
 from sharding.plan.steering import LAST_STEP, MIX, described
 
@@ -379,7 +379,7 @@ def _stored_steps(config: RunConfig, claim: RunClaim) -> _StoredSteps:
     has_all_votes = True
     has_gone_away = True
     try:
-        for member in checked_roster(config).members:
+        for member in tickets_of(config).checked_roster().members:
             folder = site.folder / member.name
             is_here = not site.names or member.name in site.names
             has_voted = is_here and has_begun(folder, claim.first_timeline)

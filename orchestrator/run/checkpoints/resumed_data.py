@@ -20,7 +20,7 @@ from orchestrator.artifacts.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.artifacts.saved.places import has_hidden, with_places
-from orchestrator.config.roster import ticket_settings
+from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens

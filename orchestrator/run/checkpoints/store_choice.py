@@ -32,7 +32,7 @@ from orchestrator.run.checkpoints.own_training import differences, has_same_shap
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
 from orchestrator.run.local.batch_job import is_requeued
 from orchestrator.run.local.ray_job import submission_id
-from orchestrator.run.participants.site_tickets import check_site_keeps_model
+from orchestrator.run.participants.other_sites import tickets_of
 from orchestrator.telemetry.records.genesis import settings_hash
 from sharding.plan.steering import LAST_STEP, History
 
@@ -68,7 +68,7 @@ def with_store(
         remember_places(config)
     settings = config.checkpoint
     if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
-        check_site_keeps_model(config)
+        tickets_of(config).check_keeps_model()
         return _with_common_store(config, say) if settings.url and config.site.chooses_start else config
     if settings.url:
         return _with_named_store(config, say)

@@ -29,7 +29,7 @@ from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.finding import Finding, Level, good
 from orchestrator.run.doctor.greeting import PROXY_REMEDY, Greeter, greet_all
-from orchestrator.run.participants.site_tickets import addresses_here, checked_roster
+from orchestrator.run.participants.other_sites import tickets_of
 from sharding.extensions import Hook
 
 MAX_ANSWER_BYTES = 128
@@ -49,7 +49,7 @@ def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> 
     without an address makes all its connections itself. With `mesh.map_port`, the router forwards a port until the with
     block ends.
     """
-    listen = addresses_here(config, checked_roster(config))[greeter.name]
+    listen = tickets_of(config).listen_addresses()[greeter.name]
     with contextlib.ExitStack() as mapping:
         port = listen.port
         problem = "the router forwards a port, but a firewall or another router blocks it"
@@ -105,14 +105,14 @@ def other_addresses(config: RunConfig) -> list[str]:
     if not config.site.is_invited:
         return list(config.site.contacts)
     here = config.mesh.participants
-    return [member.address for member in checked_roster(config).members if member.name not in here]
+    return [member.address for member in tickets_of(config).checked_roster().members if member.name not in here]
 
 
 def invited_greeter(config: RunConfig) -> Greeter | None:
     """Return one of this site's participants, if the config's invitation has its keys. Raises ConfigError."""
     if not config.site.is_invited:
         return None
-    run_id = checked_roster(config).run_id
+    run_id = tickets_of(config).checked_roster().run_id
     for name in config.mesh.participants:
         folder = config.site.folder / name
         try:

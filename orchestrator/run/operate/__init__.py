@@ -1,1 +1,1 @@
-"""What a user does to a run that is under way: watch, stop, change or join it, and admit or remove participants."""
+"""What a user does to a run that is under way: watch, stop or change it, and remove or pardon participants."""

@@ -1,1 +1,1 @@
-"""A run's participants: their names and specs, invitations across sites, and how they are launched."""
+"""A run's participants: their names, specs and addresses, and how they are launched."""

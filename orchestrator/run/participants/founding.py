@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from actors.membership.view import Member
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.committee import founding_text
 from actors.transport.security.identity import Owner
 from orchestrator.config.loading import shared_values
-from orchestrator.config.roster import voters_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.records.genesis import Genesis
+
+
+def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
+    """Return the participants with which a run begins, as its first view has them."""
+    return tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members)
 
 
 def founding_signature(run_id: str, owner: Owner, members: Iterable[Member]) -> str:

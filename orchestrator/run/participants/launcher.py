@@ -37,9 +37,9 @@ from orchestrator.run.cluster.memory_check import check_memory, with_memory_shar
 from orchestrator.run.participants.addresses import check_cluster_addresses
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.founding import founding_signature, genesis_of
+from orchestrator.run.participants.other_sites import tickets_of
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.site_shares import cluster_group, held_before, site_note
-from orchestrator.run.participants.site_tickets import addresses_to_call, site_genesis, site_specs
 from orchestrator.run.participants.specs import (
     fault_schedule,
     initial_participants,
@@ -162,7 +162,7 @@ def launch(
     starts_all = config.site.starts_all
     if starts_all:
         check_cluster_addresses(config.mesh, [node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]])
-    specs = initial_specs(config) if starts_all else site_specs(config)
+    specs = initial_specs(config) if starts_all else tickets_of(config).specs()
     FaultLog(fault_folder(report.folder)).clear()  # of an earlier run with this id
     before = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
@@ -200,7 +200,7 @@ def launch(
             genesis = genesis_of(config, first, owner.ca_pem, founding_signature(config.run_id, owner, first))
         else:
             _check_invited(config, specs, [has_certificate for _, _, has_certificate in opened])
-            genesis = site_genesis(config)
+            genesis = tickets_of(config).genesis()
             certificates = [(b"", b"")] * len(specs)  # they are in the tickets' folders
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
         note = site_note(config, before, here)
@@ -212,7 +212,7 @@ def launch(
         calls = [actor.listening_at.remote() for actor in actors]
         site_addresses = dict(ChainMap(*answers(names, calls, "exchanging certificates and addresses", show_phase)))
     if not starts_all:
-        addresses = addresses_to_call(config)
+        addresses = tickets_of(config).addresses_to_call()
     calls = [actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES], site_addresses) for actor in actors]
     answers(names, calls, "connecting the participants", show_phase)
     return genesis
@@ -355,5 +355,5 @@ def own_devices(config: RunConfig) -> list[LocalConfig]:
     """Return `local` of each participant that this driver starts at once; none if all have the common one."""
     if not config.local.overrides and kind_of_run(config).has_equal_founders(config):
         return []
-    specs = initial_specs(config) if config.site.starts_all else site_specs(config)
+    specs = initial_specs(config) if config.site.starts_all else tickets_of(config).specs()
     return [spec.local for spec in specs]

@@ -26,8 +26,8 @@ from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal
 from orchestrator.run.ending.errors import AlreadyFinishedError
+from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.sample_record import SampleRecord
-from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.telemetry.records.run_records import records_class
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.telemetry import Telemetry

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from orchestrator.config.extension import kind_of_run
-from orchestrator.config.roster import ticket_settings
+from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.columns import ROW_LENGTHS, Column, asked_arguments, asked_columns, columns_of
 

@@ -17,8 +17,8 @@ from orchestrator.config.checks import check
 from orchestrator.config.custom_schedule import with_schedule_table
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.fine_tuning import warmup_steps
+from orchestrator.config.invitation import invitation_of, ticket_settings
 from orchestrator.config.pretrained import lacks_tokenizer
-from orchestrator.config.roster import founders_ticket, ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.lessons.plan import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
@@ -235,10 +235,10 @@ def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> Tra
 
 def _with_sizes_of_ticket(config: RunConfig) -> RunConfig:
     """Return the config with the sizes that it leaves to the data, if its tickets have them: it may have no data."""
-    if not config.site.trains or (ticket := founders_ticket(config)) is None:
+    if not config.site.trains or (invitation := invitation_of(config)) is None:
         return config
     train = config.train
-    told = ticket.settings
+    told = invitation.settings
     names = []
     has_free_length = config.data.lengthens_rows and (train.seq_len == TrainConfig.seq_len or config.checkpoint.resume)
     if train.auto_seq_len or (has_free_length and "train.seq_len" in told):

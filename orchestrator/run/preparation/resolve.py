@@ -16,13 +16,12 @@ from orchestrator.artifacts.migrations.format_1 import is_given_fingerprint
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.derived_defaults import rounding_lines
+from orchestrator.config.invitation import RunData, ticket_settings
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.new_architecture import with_vocabulary
 from orchestrator.config.optimizer_checks import ema_warnings, schedule_warnings
-from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
-from orchestrator.config.tickets import RunData
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference, live_fingerprint
 from orchestrator.data.samples.source import OpenTokens
@@ -45,7 +44,7 @@ from orchestrator.run.local.batch_job import batch_run_id
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.migrations.begun_trainings import earlier_ids_fingerprint, with_former_data
 from orchestrator.run.participants.names import participant_names, run_name
-from orchestrator.run.participants.site_tickets import checked_roster, ticket_data
+from orchestrator.run.participants.other_sites import tickets_of
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.preparation.columns import with_column_names, with_column_types, with_invited_columns
 from orchestrator.run.preparation.config_notes import replaced_ids
@@ -98,7 +97,7 @@ def resolve_config(
     check_trackers(config.telemetry)
     invited: Sequence[Member] = ()
     if not config.site.starts_all:
-        roster = checked_roster(config)
+        roster = tickets_of(config).checked_roster()
         invited = roster.members
         config = dataclasses.replace(config, run_id=roster.run_id)
     config = with_run_id(dataclasses.replace(config, run_id=config.run_id or resumed_run_id(config)))
@@ -190,7 +189,7 @@ def resolve_data(
     config = with_earlier_tokenizer(pinned(with_column_names(config)))
     if config.data.is_live and config.site.trains:
         return _resolve_live(config, say, report_event)
-    invited = ticket_data(config)
+    invited = None if config.site.starts_all else tickets_of(config).data()
     asked = config.train
     if config.site.trains:
         check_has_corpus(config, is_invited=invited is not None)

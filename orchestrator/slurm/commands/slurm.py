@@ -98,12 +98,12 @@ def _with_job_cluster(config: RunConfig) -> RunConfig:
 
 def _join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
     """Take a seat on each of the job's nodes."""
-    from orchestrator.config.tickets import is_ticket
-    from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
+    from orchestrator.environment.arguments.pasted_ticket import is_ticket
     from orchestrator.slurm.array_tasks import claim_tickets
     from orchestrator.slurm.job import correct_variables, job_id
     from orchestrator.slurm.requeued_work import with_requeue
     from orchestrator.slurm.slurm_seats import take_seats
+    from orchestrator.tickets.joining.ticket_file import TICKET_FILE, read_tickets
 
     job_id()
     if options.background or options.service:

@@ -52,7 +52,7 @@ def test_the_command_for_a_devices_corrections_works_in_a_home_with_a_space(tmp_
 
 @pytest.mark.parametrize("verbose", [False, True])
 def test_a_member_sees_a_broken_handshake_only_on_request(tmp_path, monkeypatch, caplog, verbose):
-    monkeypatch.setattr("tessera.process_system.end_with_terminal", lambda: None)
+    monkeypatch.setattr("orchestrator.tickets.joining.process_system.end_with_terminal", lambda: None)
     config = load(None, ["telemetry.live_page=false", f"telemetry.verbose={verbose}"])
     with standard_console() as console, club_system.ThisMachine("tessera host").command(tmp_path, config, console):
         for reason in ("tls-handshake", "wrong-version"):

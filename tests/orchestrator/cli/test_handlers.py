@@ -16,7 +16,7 @@ def test_no_two_commands_share_a_handler() -> None:
 
 @pytest.mark.parametrize(("command", "resumes"), [("pause", False), ("resume", True)])
 def test_pause_and_resume_differ(command: str, resumes: bool, monkeypatch) -> None:
-    monkeypatch.setattr("orchestrator.run.joining.background.pause", lambda run, console, resume: (run, resume))
+    monkeypatch.setattr("orchestrator.tickets.joining.background.pause", lambda run, console, resume: (run, resume))
     options = parse_arguments([command, "club"])
     assert options.handler(options, PlainConsole()) == ("club", resumes)
 

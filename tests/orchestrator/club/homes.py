@@ -27,12 +27,12 @@ from orchestrator.club.life import host_life
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.system import System
 from orchestrator.config.loading import given_keys, load
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.clock import Clock
-from orchestrator.run.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.clock import Clock
+from orchestrator.tickets.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.ticket import Ticket
 from tessera.own_parts import prepared
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, site_folder, state_home

@@ -11,10 +11,10 @@ from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.system import System
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.joining.background import Waiting
+from orchestrator.tickets.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.ticket import Ticket
 
 RUN = """
 run_id: labs

@@ -17,7 +17,7 @@ from orchestrator.club.formats.approval_files import APPROVED
 from orchestrator.club.life import events as life
 from orchestrator.club.life.guest_life import GuestLife
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining.ticket_config import with_corpus_if_there
+from orchestrator.tickets.joining.ticket_config import with_corpus_if_there
 from tests.orchestrator.club.labs import CPU, FOUNDING, code_in, is_ready, write_plans
 from tests.sharding.pretrained.models import save_model
 

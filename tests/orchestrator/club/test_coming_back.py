@@ -25,11 +25,11 @@ from orchestrator.club.formats.notice import Application
 from orchestrator.club.formats.versions import VersionState
 from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Ticket
 from orchestrator.config.validation import validated
 from orchestrator.planning.offers import Offer
-from orchestrator.run.joining.ticket_config import is_renewed, prepare
-from orchestrator.run.participants.names import person_group
+from orchestrator.tickets.joining.ticket_config import is_renewed, prepare
+from orchestrator.tickets.people import person_group
+from orchestrator.tickets.ticket import Ticket
 from orchestrator.trustees.key_folder import KeyFolder
 from orchestrator.trustees.members import kept_here, member_key
 from tests.releases.clubs import site_folder
@@ -68,8 +68,8 @@ def printed(finished, capsys):
 
 def days_later(days):
     later = Mock(now=lambda zone: datetime.now(UTC) + timedelta(days=days))
-    tickets = patch("orchestrator.config.tickets.datetime", later)
-    return tickets, patch("orchestrator.run.joining.ticket_config.datetime", later)
+    tickets = patch("orchestrator.tickets.ticket.datetime", later)
+    return tickets, patch("orchestrator.tickets.joining.ticket_config.datetime", later)
 
 
 def test_a_used_ticket_lasts_for_years_and_an_unused_one_ends(printed):

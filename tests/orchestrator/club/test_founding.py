@@ -19,10 +19,10 @@ from orchestrator.club.founding.declarations import Declaration, read_mailed
 from orchestrator.club.founding.hosting import _as_hashed
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Ticket
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.slurm import slurm_seats
+from orchestrator.tickets.ticket import Ticket
 from sharding.plan.splits import Degrees
 from tests.orchestrator.club.labs import CARDS, CPU, FOUNDING, TWO_RANKS, Labs, code_in, is_ready, write_plans
 

@@ -25,9 +25,9 @@ from orchestrator.club.life.guest_life import (
     GuestLife,
 )
 from orchestrator.club.life.host_life import INSPECT_S, RETURN_S, SILENT_S, TELL_S, HostLife
-from orchestrator.config.tickets import RunData
+from orchestrator.config.invitation import RunData
 from orchestrator.planning.offers import Shortfall
-from orchestrator.run.joining.role import RunEnded
+from orchestrator.tickets.joining.role import RunEnded
 
 FOUNDERS = (Member("o", "Olga", 0, ""), Member("a", "Ada", 1, ""))
 FIRST = Version(1, run="one", settings="s1", text="t1")

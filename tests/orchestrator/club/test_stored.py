@@ -21,7 +21,7 @@ from orchestrator.club.log.head import later_head, stored_head
 from orchestrator.club.log.messages import Inbox
 from orchestrator.club.log.voter_file import VoterFile
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.names import checked_person
+from orchestrator.tickets.people import checked_person
 
 STORED = Path(__file__).parent / "format_1"
 AUTHORITY = (STORED / "authority.crt").read_bytes()

@@ -5,7 +5,7 @@ import pytest
 from orchestrator.config.loading import as_yaml, from_yaml, load
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.tickets.invitations import write_invitation
 from tests.releases.rosters import store_as_released
 
 OPEN = ["layout.reserved_stages=[-1]", "averaging.interval=8"]

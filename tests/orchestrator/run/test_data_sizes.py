@@ -20,9 +20,9 @@ from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens import model_tokenizer, tokenised
 from orchestrator.run.checkpoints.held_out import NOT_CLEAN, SAME_VALIDATION
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.data_sizes import with_data_sizes
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.invitations import write_invitation
 from sharding.packed_rows import text_lengths
 from tests.integration.tuning import SETTINGS, resolved, trained, write_base
 from tests.orchestrator.data.chat.models import smollm

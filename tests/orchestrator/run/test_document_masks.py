@@ -12,10 +12,10 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.training import run_reference
+from orchestrator.tickets.invitations import write_invitation
 from sharding.config import ModelConfig
 from sharding.model.stage import whole_model
 from sharding.packed_rows import TEXT_START, text_lengths

@@ -17,10 +17,10 @@ from orchestrator.data.fingerprint import lesson_fingerprint
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.pretrained_start import pinned
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.tickets.invitations import write_invitation
 from tests.integration.tuning import write_base
 from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.data.stored.corpora import write_rows

@@ -11,9 +11,9 @@ from actors.open_run.shard_hooks import is_holder
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.cluster.machines import Machine, spread
-from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.participants.specs import initial_specs
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.site_tickets import checked_roster, site_specs
 
 CLOSED = ["run_id=held", "model.vocab_size=256", "layout.stages=3", "layout.replicas=1", "layout.holders=2"]
 OPEN = [*CLOSED, "layout.reserved_stages=[0,-1]"]

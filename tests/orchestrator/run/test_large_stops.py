@@ -19,8 +19,8 @@ from orchestrator.club.folder import start
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.validation import validated
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
-from orchestrator.run.joining.clock import Clock
 from orchestrator.run.local import local_cluster
+from orchestrator.tickets.joining.clock import Clock
 from tessera import child_process, worker
 from tessera.callbacks import CallbackList
 from tests.actors.interface.test_spec import MODEL, spec

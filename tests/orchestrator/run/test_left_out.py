@@ -19,11 +19,11 @@ from orchestrator.config.loading import config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.checkpoints.store_choice import with_store
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation import resolve
 from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.tickets.invitations import write_invitation
 from tests.orchestrator.data.stored.conftest import folder as folder
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, write_rows
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 import torch
 
+from orchestrator.config.invitation import RunData
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import RunData
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from tests.orchestrator.cli.joining.test_failures import ticket
 from tests.orchestrator.run.checkpoints.test_changed_settings import save
 from tests.sharding.pretrained.models import save_model

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.loading import config_hash
-from orchestrator.config.roster import ROSTER
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.roster import ROSTER
 from tests.orchestrator.config.resolved import load_resolved
 from tests.releases.rosters import store_as_released
 

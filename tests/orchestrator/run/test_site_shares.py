@@ -16,10 +16,11 @@ from checkpoint.storage.holding_marks import HOLDINGS, marks_of, write_marks
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants import site_shares
-from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.participants.site_shares import held_before, invitation_notes
-from orchestrator.run.participants.site_tickets import site_specs
-from tests.orchestrator.run.test_invitations import HOMES, config
+from orchestrator.run.participants.site_shares import held_before
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.site_groups import invitation_notes
+from orchestrator.tickets.site_tickets import site_specs
+from tests.orchestrator.tickets.test_invitations import HOMES, config
 
 ONE_HOST = ["203.0.113.5:7000", "203.0.113.5:7001"]
 

@@ -17,9 +17,10 @@ from actors.transport.security.vouchers import Delegate
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.operate import remove_voters, ticket
+from orchestrator.run.operate import remove_voters
 from orchestrator.run.participants import voter_removal
 from orchestrator.run.participants.voter_removal import UnattendedRemoval, removal_by_setting
+from orchestrator.tickets.operate import ticket
 from tests.orchestrator.telemetry.runs import participants, status
 
 

@@ -24,17 +24,17 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.features.mirrored_checkpoints import CommonStore
-from orchestrator.run.joining.ticket_config import joining_config, prepare
-from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
-from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.participants.site_tickets import site_genesis
+from orchestrator.tickets.guest_store import store_settings, with_store_if_there
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare
+from orchestrator.tickets.site_tickets import site_genesis
 from orchestrator.trustees import owner_hooks
 from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
 from orchestrator.trustees.stored_runs import StoredRuns
 from tests.checkpoint.support.small_checkpoint import save
 from tests.orchestrator.config.resolved import load_resolved
-from tests.orchestrator.run.test_invitations import HOMES, TWO
-from tests.orchestrator.run.test_tickets import issue, network  # noqa: F401
+from tests.orchestrator.tickets.test_invitations import HOMES, TWO
+from tests.orchestrator.tickets.test_tickets import issue, network  # noqa: F401
 
 ADA = str(PrivateKey("ada").public)
 

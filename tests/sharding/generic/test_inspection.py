@@ -17,9 +17,9 @@ from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.text.plan_json import plan_json
-from orchestrator.run.joining.ticket_config import install_needed
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.pretrained_start import pinned, start_lines
+from orchestrator.tickets.joining.ticket_config import install_needed
 from sharding.generic.library import empty_model
 from sharding.model.stage import whole_model
 from sharding.packages import INSTALLER
@@ -146,7 +146,7 @@ def test_the_join_script_installs_what_a_run_needs_and_nothing_else(monkeypatch,
     (installer := tmp_path / "installer").write_text('#!/bin/sh\necho "$@" >> installed\n')
     installer.chmod(0o700)
     monkeypatch.setenv(INSTALLER, str(installer))
-    monkeypatch.setattr("orchestrator.run.joining.ticket_config.has_bitsandbytes", lambda: False)
+    monkeypatch.setattr("orchestrator.tickets.joining.ticket_config.has_bitsandbytes", lambda: False)
     install_needed({"model.transformers_version": installed_version()})
     install_needed({"model.transformers_version": "9.1", "model.frozen": "nf4"})
     for version in ("9.1 another-package", "4.0"):

@@ -16,11 +16,11 @@ from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import TerminatedError
-from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.participants.site_shares import held_before
-from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.testing.home import Condition, Home
+from orchestrator.tickets.joining.role import RunEnded
+from orchestrator.tickets.site_tickets import site_genesis, site_specs
 from orchestrator.trustees.members import member_key
 from orchestrator.trustees.owner_hooks import owner_key
 from tests.worlds.life.machine_world import MachineWorld

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orchestrator.run.participants.names import person_group
+from orchestrator.tickets.people import person_group
 from orchestrator.trustees.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.life.machine_world import MachineWorld

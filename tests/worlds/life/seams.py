@@ -49,7 +49,7 @@ def _clocks(world: MachineWorld) -> Replacements:
     clock = SimpleNamespace(monotonic=lambda: world.now, time=world.wall, sleep=sleep)
     timed = ["actors.participant.checkpoints", "actors.participant.storage.kept_folder"]
     dated = [f"{SECURITY}.{one}" for one in ("identity", "vouchers", "credentials")]
-    dated += ["orchestrator.config.tickets", "orchestrator.run.joining.ticket_config"]
+    dated += ["orchestrator.tickets.ticket", "orchestrator.tickets.joining.ticket_config"]
     return {
         **{f"{module}.time": clock for module in timed},
         **{f"{module}.datetime": Calendar for module in dated},

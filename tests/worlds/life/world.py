@@ -18,13 +18,13 @@ from orchestrator.club.operate.host_tickets import print_club_tickets
 from orchestrator.club.operate.hosted_join import join_hosted
 from orchestrator.club.operate.hosting import host_command
 from orchestrator.club.people.governance import Governance
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining.ticket_config import is_renewed
-from orchestrator.run.operate.join import LaunchMode
-from orchestrator.run.operate.ticket import TicketOptions
 from orchestrator.testing.home import Condition
+from orchestrator.tickets.joining.ticket_config import is_renewed
+from orchestrator.tickets.operate.join import LaunchMode
+from orchestrator.tickets.operate.ticket import TicketOptions
+from orchestrator.tickets.ticket import Ticket
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.page_cache import PageCache

@@ -21,9 +21,9 @@ from actors.participant.storage.state_dir import joined_folder
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.joining import background
-from orchestrator.run.joining.background import Waiting, comes_back, service_unit
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.tickets.joining import background
+from orchestrator.tickets.joining.background import Waiting, comes_back, service_unit
 
 
 @pytest.fixture(autouse=True)

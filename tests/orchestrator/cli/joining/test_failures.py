@@ -30,12 +30,13 @@ from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
 from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.cli.main import main
-from orchestrator.config.pasted_ticket import PREFIX
+from orchestrator.config.invitation import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import RunData, Ticket
+from orchestrator.environment.arguments.pasted_ticket import PREFIX
 from orchestrator.run.doctor import greeting
 from orchestrator.run.doctor.greeting import check_reachable
-from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, prepare
+from orchestrator.tickets.joining.ticket_config import greeter, is_renewed, joining_config, prepare
+from orchestrator.tickets.ticket import Ticket
 from tests.actors.transport.helpers import made_days_ago
 
 HELLO = Hello(PROTOCOL, "0.1.0", "a-run", Lane.CONTROL, "calm-crane", "s", 0, "")
@@ -94,7 +95,7 @@ def test_a_ticket_at_another_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         def now(cls, tz: object = None) -> datetime:  # type: ignore[override]
             return now
 
-    monkeypatch.setattr("orchestrator.config.tickets.datetime", Clock)
+    monkeypatch.setattr("orchestrator.tickets.ticket.datetime", Clock)
     with pytest.raises(ConfigError, match=says):
         Ticket.decode(text)
 

@@ -9,8 +9,8 @@ import zlib
 import pytest
 
 from orchestrator.cli.main import main, parse_arguments
-from orchestrator.config.pasted_ticket import with_clean_ticket, wrapped
-from orchestrator.run.joining.background import service_unit
+from orchestrator.environment.arguments.pasted_ticket import with_clean_ticket, wrapped
+from orchestrator.tickets.joining.background import service_unit
 
 TICKETS = [wrapped(zlib.compress(random.Random(size).randbytes(size))) for size in range(1000, 1012)]
 PASTED = {

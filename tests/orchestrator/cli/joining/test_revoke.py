@@ -18,7 +18,7 @@ from actors.transport.security.identity import Owner
 from orchestrator.cli.main import main
 from orchestrator.open_run.admission.door import Applicant, DoorState, Entry
 from orchestrator.open_run.admission.files import DoorFiles
-from orchestrator.run.operate import owner as module
+from orchestrator.tickets.operate import owner as module
 from tests.actors.transport.helpers import RUN, invite
 
 

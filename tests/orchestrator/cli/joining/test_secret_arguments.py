@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from orchestrator.cli.main import main
+from orchestrator.environment.arguments.secret_arguments import HIDDEN, conceal
 from orchestrator.environment.installation.import_path import ROOT
-from orchestrator.run.joining import background
-from orchestrator.run.participants.secret_arguments import HIDDEN, conceal
+from orchestrator.tickets.joining import background
 from tests.releases.conftest import FOLDER
 
 TICKET = (FOLDER / "b4e46d0" / "ticket.txt").read_text().strip()
@@ -58,7 +58,7 @@ def test_a_command_replaces_its_arguments_before_it_begins(tmp_path, visible, se
 @pytest.fixture
 def join_run(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    with mock.patch("orchestrator.run.operate.join.join_run", return_value=0) as joined:
+    with mock.patch("orchestrator.tickets.operate.join.join_run", return_value=0) as joined:
         yield joined
 
 
@@ -88,7 +88,7 @@ def test_a_pipe_without_a_whole_ticket_gets_a_sentence(join_run, monkeypatch, ca
 
 def test_the_terminal_answers_questions_after_the_pipe():
     program = (
-        "import os, sys; from orchestrator.run.participants.secret_arguments import with_piped_tickets;"
+        "import os, sys; from orchestrator.environment.arguments.secret_arguments import with_piped_tickets;"
         "os.close(os.open(os.ttyname(1), os.O_RDWR));"  # so that it becomes this session's terminal
         "with_piped_tickets(['-']); sys.exit(0 if sys.stdin.isatty() and input() == 'yes' else 1)"
     )

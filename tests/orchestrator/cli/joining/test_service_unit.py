@@ -13,7 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.joining import background
+from orchestrator.tickets.joining import background
 
 IN_NAMES = "ab n%$\\'\";#{}~é世"
 

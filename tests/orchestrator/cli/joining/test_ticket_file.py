@@ -10,7 +10,7 @@ import pytest
 
 from actors.participant.storage.state_dir import joined_folder
 from orchestrator.cli.main import main
-from orchestrator.run.joining import background, ticket_file
+from orchestrator.tickets.joining import background, ticket_file
 from tests.releases.conftest import FOLDER
 
 TICKET = (FOLDER / "b4e46d0" / "ticket.txt").read_text().strip()
@@ -22,7 +22,7 @@ def join_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(sys, "orig_argv", ["python", "tessera", *TYPED])
-    with mock.patch("orchestrator.run.operate.join.join_run", return_value=0) as joined:
+    with mock.patch("orchestrator.tickets.operate.join.join_run", return_value=0) as joined:
         yield joined
 
 

@@ -23,7 +23,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.joining.role import RunEnded
+from orchestrator.tickets.joining.role import RunEnded
 from orchestrator.trustees.consent import pending_requests
 from tests.orchestrator.club.homes import copy_kept_files
 from tests.orchestrator.club.member_page.conftest import opened
@@ -97,7 +97,7 @@ def test_a_check_that_the_end_of_a_run_interrupts_says_so(finished, tmp_path, fi
 def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finished, monkeypatch, end):
     started = []
     monkeypatch.setattr(this_machine, "start_other", started.append)
-    monkeypatch.setattr("tessera.process_system.end_with_terminal", lambda: None)
+    monkeypatch.setattr("orchestrator.tickets.joining.process_system.end_with_terminal", lambda: None)
     monkeypatch.setenv(this_machine.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
     folder = site_folder(finished.at("Olga"))

@@ -14,8 +14,8 @@ from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.tickets.invitations import write_invitation
 from tests.orchestrator.artifacts.export.runs import SMALL, train
 from tests.orchestrator.data.stored.corpora import configured, write
 from tests.orchestrator.data.stored.test_given_ids import put

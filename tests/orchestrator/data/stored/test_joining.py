@@ -19,13 +19,13 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored import shards
 from orchestrator.data.stored.place import NoAnswerError, Place
 from orchestrator.open_run.config_hooks import OpenRunSettings
-from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.format.text import loss_unit
+from orchestrator.tickets.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.data.stored.corpora import BPE, CHATS, TEXTS, configured, opened, samples, write, write_rows
-from tests.orchestrator.run.test_tickets import GIVEN, issue
+from tests.orchestrator.tickets.test_tickets import GIVEN, issue
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.stored import place
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.checkpoints.held_out import save_held_out
-from orchestrator.run.joining.ticket_config import with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.tickets.joining.ticket_config import with_corpus_if_there
 from tests.orchestrator.data.stored.corpora import (
     BPE,
     CHATS,

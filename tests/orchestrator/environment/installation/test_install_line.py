@@ -15,7 +15,7 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training
 from orchestrator.environment.installation.install_line import install_command
-from orchestrator.run.joining.ticket_config import install_needed
+from orchestrator.tickets.joining.ticket_config import install_needed
 from sharding.packages import INSTALLER, torch_command
 
 

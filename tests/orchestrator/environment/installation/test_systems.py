@@ -22,8 +22,8 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.doctor.machine import check_wsl
-from orchestrator.run.joining import background
 from orchestrator.run.local import sleep
+from orchestrator.tickets.joining import background
 from sharding.config import ModelConfig
 from sharding.pretrained.access import room_for_weights
 

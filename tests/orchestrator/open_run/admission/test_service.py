@@ -16,7 +16,6 @@ from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.open_run.admission import client as client_module
 from orchestrator.open_run.admission import port
@@ -29,7 +28,8 @@ from orchestrator.open_run.admission.messages import MAX_PADDING, read_request
 from orchestrator.open_run.admission.seating import room
 from orchestrator.open_run.admission.service import RECENT_S, DoorService, LinkReadings, contributors_settings
 from orchestrator.open_run.contributor.account import own_account
-from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.tickets.invitations import write_invitation
+from orchestrator.tickets.ticket import Ticket
 from tests.ports import free_ports
 
 OPEN = ["run_id=lab", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]"]

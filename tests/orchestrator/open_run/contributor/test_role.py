@@ -18,7 +18,6 @@ from actors.participant.storage.state_dir import delete_owner, joined_folder, jo
 from actors.steps.open_run.trust.roles import is_contributor_ticket
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from orchestrator.cli.commands.join import JOINED_RUN
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
@@ -32,11 +31,12 @@ from orchestrator.open_run.contributor.door_queue import DoorQueue
 from orchestrator.open_run.contributor.role import MAX_FAILURES, ContributorMachine
 from orchestrator.open_run.public_page.credit import Leaderboard
 from orchestrator.open_run.public_page.summary import Row
-from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
-from orchestrator.run.joining.clock import Clock
-from orchestrator.run.joining.last_join import last_join, remember_join
-from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.operate.join import LaunchMode
+from orchestrator.tickets.commands.join import JOINED_RUN
+from orchestrator.tickets.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
+from orchestrator.tickets.joining.clock import Clock
+from orchestrator.tickets.joining.last_join import last_join, remember_join
+from orchestrator.tickets.joining.role import RunEnded
+from orchestrator.tickets.operate.join import LaunchMode
 from tests.orchestrator.open_run.admission.test_service import client_of, config, line_of, opened, own_state, status_of  # noqa: F401
 
 FINISHED = RunEnded("finished")

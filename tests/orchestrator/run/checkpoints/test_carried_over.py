@@ -22,8 +22,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.carried_over import resumed_losses, with_earlier_validation
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
-from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
+from orchestrator.tickets.invitations import write_invitation
 from sharding.plan.steering import History
 from tests.actors.participant.test_checkpoint_commit import receipts
 from tests.orchestrator.run.checkpoints.test_changed_settings import config, corpus, resume, samples, spec

@@ -14,10 +14,10 @@ from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.formats.approval_files import approved_terms
 from orchestrator.club.founding.joining import approve_founding, declare_lab
 from orchestrator.club.operate.hosting import host_command
-from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.joining.ticket_config import is_renewed
-from orchestrator.run.joining.ticket_file import read_tickets
+from orchestrator.tickets.joining.ticket_config import is_renewed
+from orchestrator.tickets.joining.ticket_file import read_tickets
+from orchestrator.tickets.ticket import Ticket
 from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import COMMON_START_S, IDLE_LIMIT_S, SNAPSHOT_INTERVAL, Lab, LabsStory
 from tests.worlds.life.machine import CLUB, Machine

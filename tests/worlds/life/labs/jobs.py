@@ -18,15 +18,15 @@ from orchestrator.club.folder.lab_seats import idle_before_run
 from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 from orchestrator.club.operate.host_arguments import arguments_in
 from orchestrator.club.operate.hosting import host_command
-from orchestrator.config.tickets import Ticket
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
-from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.slurm.common_start import Hold, IdleRule, Requeue, Wait
 from orchestrator.slurm.idle_watch import IdleState
 from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.incidents.waiting import awaited_members
 from orchestrator.testing.home import Condition
+from orchestrator.tickets.joining.ticket_config import is_renewed
+from orchestrator.tickets.ticket import Ticket
 from tests.worlds.life.labs.story import FURTHER_STEPS, IDLE_LIMIT_S, Blow, Lab
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.world import LifeWorld, host_options

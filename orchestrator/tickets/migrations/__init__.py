@@ -1,0 +1,1 @@
+"""Reads the rosters that earlier releases have stored."""

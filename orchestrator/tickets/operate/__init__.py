@@ -1,0 +1,1 @@
+"""What users do with tickets: print them, join with them, and renew or revoke them."""
