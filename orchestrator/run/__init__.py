@@ -10,6 +10,6 @@
     monitoring/     polls them until the end; `elastic/` replaces lost ones, and `mirror/` collects their checkpoints
     ending/         signals and the stop with a last checkpoint, which `site_ending.py` carries out
 
-The other folders are for commands beside a run: `control/` gives it orders, `joining/` adds a machine to it, `doctor/`
-checks a machine, and `reference/` repeats the training in one process.
+The other folders are for commands beside a run: `control/` gives it orders, `doctor/` checks a machine, and
+`reference/` repeats the training in one process.
 """

@@ -29,7 +29,8 @@ def declare(commands: Commands) -> None:
     actions: dict[str, InJob] = {"train": _train_in_job}
     for further in offered_by_commands("IN_SLURM_JOB"):
         actions |= further
-    actions["join"] = _join_in_job
+    if "join" in commands:  # it comes with the extension of tickets
+        actions["join"] = _join_in_job
 
     def run_action(options: argparse.Namespace, console: Console) -> int:
         inner = parse_with(commands[options.action], options.arguments)

@@ -103,7 +103,7 @@ class Scene:
         monkeypatch.setattr(driver, "is_supervised", lambda *_, **__: False)
         monkeypatch.setattr(driver, "connect_driver", lambda *_, **__: None)
         monkeypatch.setattr(driver, "collect_before_start", lambda *_: None)
-        monkeypatch.setattr("orchestrator.run.checkpoints.store_choice.check_site_keeps_model", lambda config: None)
+        monkeypatch.setattr("orchestrator.tickets.site_tickets.check_site_keeps_model", lambda config: None)
         monkeypatch.setattr(choice, "may_keep_on_nodes", lambda config: False)
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)
