@@ -14,7 +14,7 @@ from actors.interface.counted_tokens import plain_ids
 from benchmarks.weeks.examiner import Examiner
 from benchmarks.weeks.one_process_club import OneProcessClub
 from benchmarks.weeks.six_versions import write_chats
-from orchestrator.data.samples.corpus_tokens import LessonTokens
+from orchestrator.lessons.lesson_tokens import LessonTokens
 from sharding.train_config import TrainConfig
 
 ANSWER_TOKENS = 32

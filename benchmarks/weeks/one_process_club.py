@@ -15,10 +15,10 @@ from orchestrator.club.versions.learned_rows import with_replay
 from orchestrator.club.versions.version_data import empty_data_folder
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.lessons.scores import Scores
 from orchestrator.data.samples.microbatches import Microbatches
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.lessons.scores import Scores
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.training import ReferenceStep, train_whole_model
 from sharding.model.stage import whole_model

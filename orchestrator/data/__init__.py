@@ -5,7 +5,7 @@
     rows/       finds the text or the token ids in a row, and recognises conversations
     tokens/     encodes documents, once on each machine
     stored/     shards, and other trainers' token ids
-    samples/    makes microbatches; `lessons/` has those of `train.objective=teach`
+    samples/    makes microbatches
 
 Memory grows only with the names of files and the number of conversations. But one chat of a messenger, and one PDF or
 Word file, is held whole. A file of `zstd --long` needs its window, which is up to 2 GiB. Training directly on token ids

@@ -15,13 +15,13 @@ from itertools import chain, zip_longest
 import numpy as np
 import numpy.typing as npt
 
-from orchestrator.data.lessons.plan import (
+from orchestrator.data.samples.lesson_plan import (
     MIN_PASSES,
     LessonPlan,
     SourceUse,
 )
-from orchestrator.data.lessons.rows import answer_of, is_text, packed, sample_of
 from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.lessons.rows import answer_of, is_text, packed, sample_of
 from orchestrator.lessons.similar_questions import SimilarQuestions
 from sharding.packed_rows import DISTILLED, ID_BITS, SYMMETRIC
 from sharding.train_config import SCORED_SETS, TrainConfig

@@ -17,9 +17,9 @@ from itertools import takewhile
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from orchestrator.data.lessons.rows import answer_of, answer_start
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.data.tokens.tokenizer import Tokenizer
+from orchestrator.lessons.rows import answer_of, answer_start
 
 MAX_WORDS = 14
 """In a longer question, the order of the words matters."""

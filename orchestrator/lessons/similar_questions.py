@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from orchestrator.data.lessons.rows import answer_of, answer_start
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.data.tokens.tokenizer import Tokenizer
 from orchestrator.lessons.question_noise import QuestionNoise
+from orchestrator.lessons.rows import answer_of, answer_start
 
 MAX_QUESTION_WORDS = 24
 MAX_ANSWER_WORDS = 60

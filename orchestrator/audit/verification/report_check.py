@@ -9,13 +9,13 @@ from typing import Any
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.loading import MEASURED_SETTINGS
-from orchestrator.data.lessons.scores import set_figures
 from orchestrator.environment.output.files import plain
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.ledger.proofs.proven_run import ProvenRun
 from orchestrator.migrations.setting_names import NEW_NAMES, with_old_names
 from orchestrator.migrations.stored_settings import completed_sections
 from orchestrator.telemetry.records.genesis import Genesis
+from orchestrator.telemetry.report.set_losses import set_figures
 from orchestrator.telemetry.report.step_series import (
     MAX_POINTS,
     STEP_PEAKS,

@@ -20,7 +20,7 @@ from checkpoint.storage.store import Store
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Phase, Version, VersionState, version_of
-from orchestrator.data.lessons.scores import Scores
+from orchestrator.lessons.scores import Scores
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.trustees.stored_runs import StoredRuns
 from sharding.plan.steering import LAST_STEP, History

@@ -9,7 +9,7 @@ from enum import StrEnum
 from fractions import Fraction
 
 from checkpoint.storage.bundles import Bundle
-from orchestrator.data.lessons.scores import Scores
+from orchestrator.lessons.scores import Scores
 
 SAME_LOSS = 0.05
 """Validation losses that differ by less count as equal. That is 5 % of the perplexity."""

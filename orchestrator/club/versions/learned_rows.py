@@ -23,11 +23,11 @@ from orchestrator.club.formats.versions import Source, Version, version_of
 from orchestrator.club.versions.version_data import DATA, kept_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig, MixedSource
-from orchestrator.data.lessons.rows import answer_of, answer_start, fits_a_lesson, is_text, rows_of
 from orchestrator.data.stored.kept_tokens import keep_rows
 from orchestrator.data.stored.opening import open_ids
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.data.tokens.tokenised import Tokenised
+from orchestrator.lessons.rows import answer_of, answer_start, fits_a_lesson, is_text, rows_of
 
 FOLDER = "learned"
 REPLAY = "earlier-versions"

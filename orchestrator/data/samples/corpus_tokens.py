@@ -1,4 +1,4 @@
-"""The microbatches of one corpus, of a mix, and of a lesson: (step, index) -> token ids."""
+"""The microbatches of one corpus and of a mix: (step, index) -> token ids."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from orchestrator.data.fingerprint import (
     with_given_order,
     with_packing,
 )
-from orchestrator.data.lessons.plan import LessonSamples
 from orchestrator.data.rows.documents import TokenRow
 from orchestrator.data.samples.conversations import (
     ConversationSamples,
@@ -425,42 +424,6 @@ class MixedTokens(Microbatches):
         pairs = [one for one in pairs if one[1].description.validation_windows] or pairs
         total = sum(share for share, _ in pairs)
         return [share / total for share, _ in pairs], [tokens for _, tokens in pairs]
-
-
-class LessonTokens(MixedTokens):
-    """Implements `TokenSource` for `train.objective=teach`. Its `sources` are the new ones, without repeats."""
-
-    def __init__(
-        self,
-        parts: Sequence[tuple[str, CorpusTokens]],
-        lesson: LessonSamples,
-        train: TrainConfig,
-        begin: FirstSample,
-        fingerprint: str,
-    ) -> None:
-        trained = [max(1, one.trained) for one in lesson.plan.new]
-        shared = zip(parts, trained, strict=True)
-        super().__init__([(name, Fraction(rows, sum(trained)), one) for (name, one), rows in shared], train, begin)
-        self.lesson = lesson
-        self.fingerprint = fingerprint
-        self.every_token_counts = False
-        self.description = replace(self.description, lesson=lesson.plan)
-
-    def padding_share(self) -> float:
-        """Return the share of padding in the lesson's own rows."""
-        return self.lesson.padding_share()
-
-    def train_sample(self, number: int) -> Tokens:
-        """Return a sample to train on, shape [T + 1]. A run that resumes may have another size of microbatches."""
-        return self.lesson.train_sample(number - self._begin.sample % self._train.microbatch_size)
-
-    def validation_sample(self, number: int) -> Tokens:
-        """Return a sample that is scored, shape [T + 1]."""
-        return self.lesson.validation_sample(number)
-
-    def spans(self, number: int, *, held_out: bool) -> SampleSpans | None:
-        """Return None, since a lesson makes rows of its own."""
-        return None
 
 
 def _beginning(corpus: CorpusIds, tokenizer: Tokenizer, windows: Samples) -> str:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from orchestrator.data.lessons.plan import LessonPlan
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.conversations import (
     ConversationCounts,
 )
+from orchestrator.data.samples.lesson_plan import LessonPlan
 from sharding.columns import Column
 
 

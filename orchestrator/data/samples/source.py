@@ -19,19 +19,16 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import (
     covers_blocks,
-    lesson_fingerprint,
     with_validation,
 )
-from orchestrator.data.lessons.plan import MAKE_LESSON
-from orchestrator.data.lessons.rows import fitted, rows_of
-from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint, earlier_reading
+from orchestrator.data.migrations.readings import as_read_earlier, earlier_reading
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.rows.conversation_shapes import PAIR_FIELD
 from orchestrator.data.samples.conversations import (
     one_text,
     plan_conversations,
 )
-from orchestrator.data.samples.corpus_tokens import CorpusTokens, LessonTokens, MixedTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
@@ -56,6 +53,9 @@ _OPEN_SHARED_TOKENS: Hook[Callable[[Path, TrainConfig, FirstSample, str], TokenS
     "orchestrator", "versions.shared_tokens", "OpenSharedTokens"
 )
 """Opens the tokens that other participants send to a site without a corpus."""
+_OPEN_LESSON: Hook[Callable[[OpenTokens, Callable[[], None]], MixedTokens]] = Hook(
+    "orchestrator", "lesson_tokens", "open_lesson"
+)
 _OPEN_PAIRS: Hook[Callable[[CorpusIds, DataConfig, TrainConfig, FirstSample], CorpusTokens]] = Hook(
     "orchestrator", "pair_tokens", "open_pairs"
 )
@@ -98,7 +98,7 @@ class OpenTokens:
 
     def _open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         if self.train.teaches:
-            return self._lesson(on_build)
+            return _OPEN_LESSON.require("train.objective=teach")(self, on_build)
         if self.data.validation:
             return self._with_validation(on_build)
         if self.data.kept_tokens and (rows := ValidationSet.load(Path(self.data.kept_tokens))) is not None:
@@ -128,62 +128,38 @@ class OpenTokens:
         data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
         if covers_blocks(signed := entry.get("fingerprint", "")):
             open_signed(data, signed)  # before anything else at that address is downloaded
-        tokens = self._one(data, FirstSample(), on_build)
+        tokens = self.open_source(data, FirstSample(), on_build)
         if signed and signed != tokens.corpus.record.fingerprint and (earlier := earlier_reading(data)):
             opener = replace(self, adds_ends=self.adds_ends and earlier.adds_ends)
-            return opener._one(earlier.data, FirstSample(), on_build)
+            return opener.open_source(earlier.data, FirstSample(), on_build)
         for wanted, found in zip(columns_of(self.train), map(Column.parse, tokens.corpus.record.columns), strict=False):
             if found not in (wanted, replace(wanted, is_integer=True)):
                 raise DataError(f"data.mix: '{data.source}' has the column {found}, but the run has {wanted}.")
         return tokens
 
-    def _lesson(self, on_build: Callable[[], None]) -> LessonTokens:
-        data = self.data
-        train = self.train
-        corpora = self.corpora(on_build)
-        rows = (fitted(rows_of(one), train.seq_len) for one in corpora)
-        sources = [replace(one.unpacked(), holdout=0.0) for one, _ in data.sources()]
-        parts = [(one.source, self._one(one, FirstSample(), on_build)) for one in sources]
-        _check_mix([(name, tokens.corpus) for name, tokens in parts])
-        new = list(islice(rows, len(sources)))
-        ordinary = [row for some in islice(rows, len(data.ordinary)) for row in some]
-        earlier = next(rows) if data.replay else []
-        tokenizer = parts[0][1].corpus.tokenizer
-        tested = next(rows, ())
-        make_lesson = MAKE_LESSON.require("train.objective=teach")
-        lesson = make_lesson(new, earlier, ordinary, train, tokenizer=tokenizer, packs=data.packing, tested=tested)
-        sets = len(sources), len(data.ordinary), bool(data.replay)
-        layout = f"{sets} {train.seq_len} {data.packing}{' similar' if train.similar_questions else ''}"
-        hashes = [one.record.fingerprint for one in corpora]
-        if data.validation:
-            named = with_validation(lesson_fingerprint(hashes[:-1], layout), hashes[-1])
-        else:
-            named = lesson_fingerprint(hashes, layout)
-        return LessonTokens(parts, lesson, train, self.begin, earlier_lesson_fingerprint(data, hashes, layout) or named)
-
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
         """`held`: the text that is held out wherever a source has it."""
         sources = self.data.sources()
         if len(sources) == 1:
-            return self._one(sources[0][0], self.begin, on_build, held)
+            return self.open_source(sources[0][0], self.begin, on_build, held)
         shares = shares_of([weight for _, weight in sources])
         parts = [
             (data.source, share, self._part(data, on_build, held))
             for (data, _), share in zip(sources, shares, strict=True)
         ]
         if self.data.holdout and not any(tokens.description.validation_windows for _, _, tokens in parts):
-            self._one(sources[0][0], FirstSample(), on_build, held)  # it says how much more is needed
-        _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
+            self.open_source(sources[0][0], FirstSample(), on_build, held)  # it says how much more is needed
+        check_mix([(name, tokens.corpus) for name, _, tokens in parts])
         return MixedTokens(parts, self.train, self.begin)
 
     def _part(self, data: DataConfig, on_build: Callable[[], None], held: Sequence[Passage]) -> CorpusTokens:
         """Return one source of a mix. One that is too small to hold anything out is trained on whole."""
         try:
-            return self._one(data, FirstSample(), on_build, held)
+            return self.open_source(data, FirstSample(), on_build, held)
         except DataError:
             if not data.holdout:
                 raise
-            return self._one(replace(data, holdout=0.0), FirstSample(), on_build, held)
+            return self.open_source(replace(data, holdout=0.0), FirstSample(), on_build, held)
 
     def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
         """Return the ids of each source, of `lesson_sources`, and last of `data.validation`. No length changes them."""
@@ -264,9 +240,10 @@ class OpenTokens:
     def _pairs(self, corpus: CorpusIds) -> CorpusTokens:
         return _OPEN_PAIRS.require("train.objective=dpo")(corpus, self.data, self.train, self.begin)
 
-    def _one(
+    def open_source(
         self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()
     ) -> CorpusTokens:
+        """Open one source. `held` is the text that it holds out wherever it has it. Raises DataError."""
         corpus = open_ids(data, on_build, self.adds_ends, self._columns)
         planned = self._planned(corpus, data)
         copies = Copies(corpus.record.copies)
@@ -329,7 +306,8 @@ def _conversation_hashes(corpus: CorpusIds) -> set[int]:
     return {hash(one.tobytes()) for one in np.split(np.asarray(corpus.ids), np.cumsum(corpus.index[:, 0])) if len(one)}
 
 
-def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
+def check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
+    """Raise DataError unless the named sources have one tokenizer and different data."""
     first, model = corpora[0]
     seen = dict[str, str]()
     for name, corpus in corpora:

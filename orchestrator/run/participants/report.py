@@ -22,13 +22,13 @@ from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.sample_record import SampleRecord
 from orchestrator.telemetry.records.run_records import records_class
+from orchestrator.telemetry.report.set_losses import reported_scores
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.telemetry import Telemetry
 

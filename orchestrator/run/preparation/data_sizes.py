@@ -8,8 +8,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, with_saved_rows
@@ -17,15 +15,15 @@ from orchestrator.config.checks import check
 from orchestrator.config.custom_schedule import with_schedule_table
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.fine_tuning import warmup_steps
-from orchestrator.config.invitation import invitation_of, ticket_settings
+from orchestrator.config.invitation import invitation_of
 from orchestrator.config.pretrained import lacks_tokenizer
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
-from orchestrator.data.lessons.plan import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
-from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.description import DataDescription
+from orchestrator.data.samples.lesson_plan import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.samples.source import OpenTokens, describe
 from orchestrator.run.checkpoints.resumed_data import Progress, continues_rows, earlier_progress, with_earlier_rows
+from orchestrator.run.preparation.lesson_hook import lesson_rules
 from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30
@@ -112,32 +110,14 @@ def _has_conversations(config: RunConfig, on_build: Callable[[], None]) -> bool:
     return any(corpus.index is not None for corpus in OpenTokens(data, config.train).corpora(on_build))
 
 
-def check_protected(asked: RunConfig, config: RunConfig, found: DataDescription) -> None:
-    """Raise ConfigError if a lesson cannot use its `data.ordinary`. `asked` is the argument of `with_data_sizes`."""
-    if found.lesson is None or found.lesson.ordinary or not asked.data.ordinary:
-        return
-    need = "an even train.microbatch_size" if config.train.microbatch_size % 2 else "a greater train.seq_len"
-    raise ConfigError(
-        f"train.objective=teach needs {need} to keep the model close to its base: set that, or data.ordinary=[] to "
-        "do without."
-    )
-
-
 def with_possible_objective(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with `next-token` if it cannot teach, and then without a lesson's sources. Raises DataError."""
-    train = config.train
-    data = config.data
-    if train.teaches and why_no_lesson(config, on_build):
-        train = replace(train, objective="next-token")
-    if train.teaches:
-        data = replace(data, ordinary=[]) if train.microbatch_size % 2 else data
-        train = replace(train, similar_questions=train.similar_questions and bool(data.ordinary))
-        sets = train.scored_sets
-        train = replace(train, validation_microbatches=-(-train.validation_microbatches // sets) * sets)
-    else:
-        train = replace(train, similar_questions=False)
-        data = replace(data, ordinary=[], replay="")
-    return replace(config, train=train, data=data)
+    if config.train.teaches:
+        config = lesson_rules().with_possible_objective(config, on_build)
+    if config.train.teaches:
+        return config
+    train = replace(config.train, similar_questions=False)
+    return replace(config, train=train, data=replace(config.data, ordinary=[], replay=""))
 
 
 def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
@@ -151,33 +131,14 @@ def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
     return plain if _resumed_length(with_possible_objective(plain, on_build)) else config
 
 
-def no_lesson_line(config: RunConfig) -> str:
-    """Return what a user hears whose run cannot teach."""
-    return (
-        f"This run has no replay and no scores, because train.objective=teach {why_no_lesson(config)}. It has "
-        "train.objective=next-token instead."
-    )
-
-
-def why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> str:
-    """Return what a run lacks for `train.objective=teach`; nothing if it can have it. Raises DataError."""
-    if not config.model.lora_rank or config.model.adapter:
-        return "compares a new LoRA adapter with its base model"
-    is_too_large = config.site.trains and not ticket_settings(config).get("train.teaches", True)
-    if config.site.trains and config.site.starts_all and config.data.is_here:
-        own = replace(config.data, ordinary=[], replay="", validation="")
-        is_too_large = not fits_a_lesson(OpenTokens(own, config.train).corpora(on_build))
-    return f"takes up to {MAX_TOKENS:,} tokens, and no token shards" * is_too_large
-
-
 def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     wanted = 2
     corpora = OpenTokens(config.data, config.train).corpora(on_build)
-    if config.data.ordinary:  # a sample has room for two usual ones, and longer ones are cut
+    if config.data.ordinary:  # these do not have to fit whole
         first = len(config.data.sources())
-        ordinary = [len(row) for one in corpora[first : first + len(config.data.ordinary)] for row in rows_of(one)]
-        wanted = min(TEXT_LENGTH, (1 + config.data.packing) * int(np.percentile(ordinary or [2], 90)))
-        del corpora[first : first + len(config.data.ordinary)]
+        ordinary = slice(first, first + len(config.data.ordinary))
+        wanted = min(TEXT_LENGTH, lesson_rules().ordinary_length(corpora[ordinary], packs=config.data.packing))
+        del corpora[ordinary]
     for corpus in corpora:
         if corpus.index is None:  # a small text has to give enough samples to hold some out
             wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import EXAMPLE_FACTS
-from orchestrator.data.lessons.plan import LessonPlan
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
@@ -17,6 +16,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.checkpoints.resumed_data import Progress
 from orchestrator.run.preparation.data_sizes import longest_length
+from orchestrator.run.preparation.lesson_hook import lesson_rules
 from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.train_config import TrainConfig
 
@@ -56,17 +56,16 @@ def data_lines(
     train = config.train
     begun = begun if begun and begun.updates else Progress(config.optimizer.schedule_start)
     if found.lesson is not None:
-        return _lesson_lines(found, found.lesson, config, asked or train, begun)
+        return lesson_rules().data_lines(found, config, asked or train, begun)
     lines = _training_lines(found, config, asked or train, begun)
     if found.columns:
         lines.append(f"The loss gets the column{'s' * (len(found.columns) > 1)} {', '.join(map(str, found.columns))}.")
     if (own := found.validation) is not None:
         used = min(own.train_windows, train.validation_samples) // (1 + own.has_pairs)
         more = "; train.validation_microbatches takes more" * (used * (1 + own.has_pairs) < own.train_windows)
-        total = _many(own.train_windows // (1 + own.has_pairs), "pair" if own.has_pairs else "sample")
-        shortened = (
-            "".join(f", {one}" for one in _shortened(own.conversations, _limit(config))) if own.conversations else ""
-        )
+        total = counted(own.train_windows // (1 + own.has_pairs), "pair" if own.has_pairs else "sample")
+        reasons = shortened_counts(own.conversations, length_words(config)) if own.conversations else []
+        shortened = "".join(f", {reason}" for reason in reasons)
         lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
         lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
     if asked is not None and asked.auto_seq_len and kind_of_run(config).speaks_of_settings:
@@ -74,7 +73,7 @@ def data_lines(
     if asked is not None and asked.epochs:
         earlier = min(begun.updates, train.steps)
         after = f" after the {earlier:,} of the checkpoint" * bool(earlier)
-        lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps - earlier, 'step')}{after}.")
+        lines.append(f"train.epochs={asked.epochs:g} is {counted(train.steps - earlier, 'step')}{after}.")
     return lines
 
 
@@ -88,12 +87,12 @@ def overlap_lines(found: DataDescription, config: RunConfig, *, has_begun: bool)
         return []
     where = "the training data"
     if own.conversations is not None:
-        shared = [_many(found.shared, own.row_noun)] if found.shared else []
+        shared = [counted(found.shared, own.row_noun)] if found.shared else []
         share = found.shared / own.documents
     else:
         *trained, validation = OpenTokens(config.data, config.train).corpora(lambda: None)
         overlap = find_overlap([corpus for corpus in trained if corpus.index is None], validation)
-        shared = [_many(overlap.documents, "document")] if overlap.documents else []
+        shared = [counted(overlap.documents, "document")] if overlap.documents else []
         share = overlap.passages
         if share >= MANY_SHARED:
             shared.append(f"about {share * 100:.0f} % of the text")
@@ -108,49 +107,6 @@ def overlap_lines(found: DataDescription, config: RunConfig, *, has_begun: bool)
             "data.validation out, so that the run holds out a part itself."
         )
     return [f"Warning: {fault}, so its loss will be too low."] if shared else []
-
-
-def _lesson_lines(
-    found: DataDescription, plan: LessonPlan, config: RunConfig, asked: TrainConfig, begun: Progress
-) -> list[str]:
-    train = config.train
-    steps = max(0, train.steps - begun.updates)
-    passes = steps / plan.steps
-    stops = ", or fewer if the new answers are learned sooner" * bool(train.learned_loss)
-    lines = [
-        f"Training data: {_many(sum(one.rows for one in plan.new), 'new example')}, in {_many(steps, 'step')}{stops}."
-    ]
-    for (source, _, part), use in zip(found.parts, plan.new, strict=True):
-        name = source.rpartition("/")[2]
-        times = _many(max(1, round(passes * use.trained / max(1, use.answers))), "time")
-        what = _many(use.answers, "answer" if part.conversations else "piece")
-        lines.append(f"{name}: {what} in {_many(use.rows, 'example')}, each learned about {times}.")
-        more = [*_taken_and_left(part.notes, name), *_lacks(part), *_fit(part.notes, part.tokens)]
-        if part.conversations is None:
-            more.append("Plain text teaches few answers. `tessera write` makes questions of it.")
-        elif shortened := _shortened(part.conversations, _limit(config)):
-            advice = _length_advice(part.conversations.longest - 1, config, asked) * bool(part.conversations.cut)
-            more.append(f"Warning: {', '.join(shortened)}. {advice}".strip())
-        lines += [f"  {line}" for line in more]
-    if plan.held_out:
-        lines.append(f"Of {_many(plan.held_out, 'answer')}, one question each is held out for the score.")
-    if plan.earlier:
-        lines.append(_replay_line(plan.earlier, round(passes * plan.replayed)))
-    if plan.ordinary:
-        lines.append(f"On {_many(plan.ordinary, 'ordinary conversation')}, the model is kept close to its base.")
-    if plan.similar:
-        lines.append("It is also kept close on your questions about other subjects, so that new answers do not leak.")
-    if asked.auto_seq_len and kind_of_run(config).speaks_of_settings:
-        lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
-    return lines
-
-
-def _replay_line(earlier: int, replayed: int) -> str:
-    examples = _many(earlier, "earlier example")
-    if replayed < earlier:
-        return f"So that the model does not forget, it practises {replayed:,} of {examples} again."
-    times = _many(round(replayed / earlier), "time")
-    return f"So that the model does not forget, it practises {examples} again, about {times}{' each' * (earlier > 1)}."
 
 
 def _training_lines(found: DataDescription, config: RunConfig, asked: TrainConfig, begun: Progress) -> list[str]:
@@ -171,6 +127,11 @@ def file_lines(found: DataDescription, config: RunConfig, name: str) -> list[str
     return [*lines, *_lacks(found), *_fit(found.notes, found.tokens)]
 
 
+def source_notes(found: DataDescription, name: str) -> list[str]:
+    """Return what was taken and left of one source, and how its tokenizer fits it."""
+    return [*_taken_and_left(found.notes, name), *_lacks(found), *_fit(found.notes, found.tokens)]
+
+
 def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
     """Return what is worth knowing of reading and encoding a source."""
     return [*_taken_and_left(notes, source.rpartition("/")[2]), *_fit(notes, tokens)]
@@ -181,9 +142,9 @@ def _source_lines(
 ) -> list[str]:
     train = config.train
     passes = share * begun.samples_after(train) / found.samples
-    lines = [f"{_size_line(found, _limit(config))} The run makes {_passes(passes)} over them."]
+    lines = [f"{_size_line(found, length_words(config))} The run makes {_passes(passes)} over them."]
     if found.packed_rows:
-        lines.append(f"They are packed into {_many(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
+        lines.append(f"They are packed into {counted(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
     elif config.data.packing and found.conversations is not None and found.train_windows > 1:
         wanted = 2 * found.conversations.longest - 1
         mend = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
@@ -205,7 +166,7 @@ def _source_lines(
             what = "rows" if found.row_noun == "row" else kind_of_run(config).row_noun
             lines.append(
                 f"Warning: {counts.cut + counts.beyond:,} of {rows:,} {what} are cut or left out, and an answer that "
-                f"is cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
+                f"is cut does not teach the model to end. {length_advice(counts.longest - 1, config, asked)}"
             )
     is_chosen = asked.auto_steps and len(config.data.mix) < 2  # few rows need more passes to teach anything
     if passes > MAX_PASSES and source != EXAMPLE_FACTS and not is_chosen:  # those facts are to be learned by heart
@@ -224,7 +185,7 @@ def _source_lines(
     return lines
 
 
-def _length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
+def length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
     """Return what helps against cut rows, if the longest one needs this length."""
     limit = longest_length(config)
     if needed <= limit:
@@ -233,7 +194,7 @@ def _length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
     return f"The model reads at most {limit:,} tokens: divide or shorten the longer conversations{longer}."
 
 
-def _limit(config: RunConfig) -> str:
+def length_words(config: RunConfig) -> str:
     """Return the length of a sample as people know it."""
     length = config.train.seq_len
     return f"train.seq_len={length}" if kind_of_run(config).speaks_of_settings else f"{length:,} tokens"
@@ -244,17 +205,17 @@ def _size_line(found: DataDescription, limit: str) -> str:
     if found.has_given_ids:
         amount = f"{count(found.tokens)} token ids"
         if found.conversations is None:
-            documents = f" in {_many(found.documents, 'document')}" * (found.documents > 1 and not found.bytes)
+            documents = f" in {counted(found.documents, 'document')}" * (found.documents > 1 and not found.bytes)
             return f"Training data: {amount}{documents}."
     if found.conversations is None:
-        return f"Training data: {_many(found.documents, 'document')}, {amount}."
+        return f"Training data: {counted(found.documents, 'document')}, {amount}."
     if found.has_pairs:
         pairs = _pair_uses(found, found.conversations, limit)
-        return f"Training data: {_many(found.documents // 2, 'pair')}, {amount}: {pairs}."
+        return f"Training data: {counted(found.documents // 2, 'pair')}, {amount}: {pairs}."
     uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
     return (
         f"Training data: {found.documents:,} {found.row_noun}s, {amount}: "
-        f"{', '.join(uses + _shortened(found.conversations, limit))} "
+        f"{', '.join(uses + shortened_counts(found.conversations, limit))} "
         f"(the longest has {found.conversations.longest:,} tokens)."
     )
 
@@ -270,7 +231,8 @@ def _pair_uses(found: DataDescription, counts: ConversationCounts, limit: str) -
     return ", ".join(f"{number:,} {use}" for number, use in uses if number)
 
 
-def _shortened(counts: ConversationCounts, limit: str) -> list[str]:
+def shortened_counts(counts: ConversationCounts, limit: str) -> list[str]:
+    """Return how many conversations are cut or left out, for each reason."""
     reasons = (
         (counts.unanswered, "left out without an answer"),
         (counts.beyond, f"left out for no answer within {limit}"),
@@ -285,7 +247,8 @@ def _passes(passes: float) -> str:
     return f"{written} pass{'es' * (written != '1')}"
 
 
-def _many(number: int, thing: str) -> str:
+def counted(number: int, thing: str) -> str:
+    """Return a number with its noun, such as `3 steps`."""
     return f"{number:,} {thing}{'s' * (number != 1)}"
 
 
@@ -304,31 +267,31 @@ def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
     if lists := [example for _, _, examples in notes.of(Topic.LIST) for example in examples]:
         yield f"The rows are those of {_examples(lists, notes.total(Topic.LIST))}."
     left = [f"{_examples(names, number)} ({reason})" for reason, number, names in notes.of(Topic.LEFT)]
-    left += [f"{_many(number, 'row')} {why} ({places[0]})" for why, number, places in notes.of(Topic.SKIPPED)]
+    left += [f"{counted(number, 'row')} {why} ({places[0]})" for why, number, places in notes.of(Topic.SKIPPED)]
     if held := notes.total(Topic.HELD_OUT):
-        left.append(f"{_many(held, 'document')} that the validation or evaluation has, too")
+        left.append(f"{counted(held, 'document')} that the validation or evaluation has, too")
     if left:
         yield f"Left out: {'; '.join(left)}."
     yield from row_lines(notes)
     for _, number, names in notes.of(Topic.INVALID):
         yield (
-            f"Warning: the text has {_many(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If they are of "
+            f"Warning: the text has {counted(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If they are of "
             "another encoding, set data.encoding."
         )
     for mark, number, _ in notes.of(Topic.MARKS):
-        yield f"{mark} ends a document {_many(number, 'time')}; data.split_at_marks=false would make it plain text."
+        yield f"{mark} ends a document {counted(number, 'time')}; data.split_at_marks=false would make it plain text."
 
 
 def _copies(copies: Copies, thing: str) -> Iterator[str]:
     if not copies.count:
         return
-    equal = f"{_many(copies.count, thing)} {'is' if copies.count == 1 else 'are'} equal to an earlier one"
+    equal = f"{counted(copies.count, thing)} {'is' if copies.count == 1 else 'are'} equal to an earlier one"
     if copies.leak:
         yield f"Warning: {equal}, and too little else is there: validation has text that is trained on. Add other data."
     elif copies.left_out:
         yield f"{equal} and left out, as training would otherwise see most of the held-out text."
     elif copies.unused:
-        yield f"{equal}; validation leaves out {_many(copies.unused, 'sample')} with such text."
+        yield f"{equal}; validation leaves out {counted(copies.unused, 'sample')} with such text."
     else:
         yield f"{equal}."
 
@@ -352,8 +315,8 @@ def _fit(notes: Notes, tokens: int) -> Iterator[str]:
     if (share := unknown / max(1, tokens)) >= MANY_UNKNOWN:
         yield f"Warning: {share * 100:.0f} % of the tokens are unknown to the tokenizer; that text is lost. {advice}"
     elif unknown:
-        yield f"The text has {_many(unknown, 'unknown token')}."
+        yield f"The text has {counted(unknown, 'unknown token')}."
     for _, thousandths, letters in notes.of(Topic.DROPPED):
         yield f"Warning: the tokenizer drops {thousandths / 10:g} % of the letters, such as {letters[0]}. {advice}"
     for _, number, names in notes.of(Topic.SPECIAL):
-        yield f"Names of special tokens ({', '.join(names)}) are read as plain text, {_many(number, 'time')}."
+        yield f"Names of special tokens ({', '.join(names)}) are read as plain text, {counted(number, 'time')}."

@@ -50,7 +50,7 @@ def _why_unpacked(config: RunConfig) -> str:
 def dropped_from_lesson(asked: RunConfig, config: RunConfig) -> Iterator[SettingNotApplied]:
     """Yield each given setting of `train.objective=teach` that the run does without."""
     train = config.train
-    if asked.train.teaches and not train.teaches:  # `no_lesson_line` speaks for all of them
+    if asked.train.teaches and not train.teaches:  # `objective_lines` speaks for all of them
         return
     if not train.teaches:
         reason = "it needs train.objective=teach"

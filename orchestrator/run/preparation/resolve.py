@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 from rich.console import Console
@@ -49,10 +49,7 @@ from orchestrator.run.participants.specs import check_overrides, churn_schedule,
 from orchestrator.run.preparation.columns import with_column_names, with_column_types, with_invited_columns
 from orchestrator.run.preparation.config_notes import replaced_ids
 from orchestrator.run.preparation.data_sizes import (
-    check_protected,
-    no_lesson_line,
     pair_lines,
-    why_no_lesson,
     with_data_sizes,
     with_num_ids,
     with_possible_objective,
@@ -60,6 +57,8 @@ from orchestrator.run.preparation.data_sizes import (
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.preparation.ids_beside_text import with_needed_ids
 from orchestrator.run.preparation.left_out import has_its_fingerprint, with_left_out
+from orchestrator.run.preparation.lesson_hook import lesson_rules
+from orchestrator.run.preparation.new_model import new_model_lines, vocabulary_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.other_columns import with_same_samples
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
@@ -72,12 +71,9 @@ from orchestrator.run.preparation.start_notes import (
     settings_that_methods_ignore,
 )
 from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
-from orchestrator.telemetry.format.architecture import architecture_lines
-from orchestrator.telemetry.format.text import count
 from orchestrator.telemetry.tracker_checks import check_trackers
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.columns import columns_of
-from sharding.plan.presets import parameter_count
 
 NO_PLAIN_LLAMA = (
     "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
@@ -150,7 +146,7 @@ def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
 
 def _method_lines(config: RunConfig) -> list[str]:
     """Return what the codec and the rounds mean for the model."""
-    lines = [*_new_model_lines(config), *rounding_lines(config)]
+    lines = [*new_model_lines(config), *rounding_lines(config)]
     if model_boundaries(config.model, config.codec, config.layout):
         lines.append(NO_PLAIN_LLAMA)
     return [*lines, *round_notes(config), *method_notes(config)]
@@ -205,8 +201,9 @@ def resolve_data(
         earlier = earlier_ids_fingerprint(with_possible_objective(readable, on_build), on_build)
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, fingerprint=earlier))
     config = with_same_samples(config, on_build)
-    if asked.teaches and config.site.trains and why_no_lesson(config, on_build):
-        say(no_lesson_line(config))
+    if asked.teaches and config.site.trains:
+        for line in lesson_rules().objective_lines(config, on_build):
+            say(line)
     if asked.epochs and not asked.auto_seq_len:  # counting the samples would read the table of repeated documents
         config = _with_splits(config)
     unsized = config
@@ -224,7 +221,7 @@ def resolve_data(
         return _with_data(_with_invited_separator(config, None), invited)
     config = _with_splits(config)
     data = with_num_ids(config)
-    if invited is not None:  # a run that an earlier release has begun keeps its way to split text and to read ids
+    if invited is not None:  # the run's hashes choose how text is split and ids are read; see `data/migrations/`
         fingerprint = data.fingerprint or invited.fingerprint
         data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash, fingerprint=fingerprint)
     if (longer := with_earlier_rows(config)) is not config:
@@ -248,8 +245,8 @@ def resolve_data(
         separator_lines: list[str] = []
     else:
         config, separator_lines = with_found_separator(config, tokens, has_begun=has_begun)
-    if not has_begun:
-        check_protected(unsized, config, found)
+    if found.lesson is not None and not has_begun:
+        lesson_rules().check(unsized, config, found)
     config, token_lines = with_new_tokens(config)
     validating = validated_as(config, found.fingerprint) if data.validation else config
     lines = [*data_lines(found, validating, asked, begun), *pair_lines(config), *token_lines, *separator_lines]
@@ -359,29 +356,3 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
         data=dataclasses.replace(config.data, fingerprint=data.fingerprint, tokenizer_hash=data.tokenizer_hash),
     )
     return with_custom_codec(with_model_share(config))  # its parameters may depend on the vocabulary
-
-
-# What the start of a run says about a model that `model.config` describes.
-
-
-def _new_model_lines(config: RunConfig) -> Iterator[str]:
-    """Yield what is trained; nothing for any other model."""
-    model = config.model
-    if model.generic is None or model.is_pretrained or not config.site.trains:
-        return
-    yield (
-        f"The model is a new {model.generic.class_name} of {count(parameter_count(model))} parameters, for text only "
-        "and with a head that is not tied to its embedding."
-    )
-    yield from architecture_lines(model)
-
-
-def vocabulary_lines(config: RunConfig, ids: int) -> Iterator[str]:
-    """Yield a warning if a tokenizer with this many ids leaves most of the model's unused. Raises ConfigError."""
-    rows = config.model.vocab_size
-    found = f"data.tokenizer={config.data.tokenizer} has {ids:,} ids, and the model {rows:,}"
-    remedy = "name the model's own tokenizer, or set model.vocab_size=0 to fit the model to this one"
-    if ids > rows:
-        raise ConfigError(f"{found}: {remedy}.")
-    if 2 * ids <= rows:
-        yield f"Warning: {found}, most of which are never used: {remedy}."

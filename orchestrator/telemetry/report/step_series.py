@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import IO, Any, TypeVar
 
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.data.lessons.scores import set_figures
 from orchestrator.environment.output.ranges import Ranges
+from orchestrator.telemetry.report.set_losses import set_figures
 from orchestrator.telemetry.report.totals import StepFigures, StepSums
 from sharding.plan.pairs import NO_TALLY, PairTally
 

@@ -15,9 +15,9 @@ from orchestrator.club.versions.learned_rows import _learned, with_replay
 from orchestrator.club.versions.version_data import empty_data_folder
 from orchestrator.config.loading import config_hash
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.lessons.rows import answer_start, rows_of
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens, tokens_opener
+from orchestrator.lessons.rows import answer_start, rows_of
 from tests.orchestrator.club.homes import Machines, write_chats
 from tests.orchestrator.lessons.test_lessons import model, teaching  # noqa: F401 (a fixture)
 

@@ -21,7 +21,8 @@ from orchestrator.environment.installation.run_configs import EXPERTS_CLUSTER, R
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.planning.planner import make_plan
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.preparation.resolve import resolve_data, vocabulary_lines
+from orchestrator.run.preparation.new_model import vocabulary_lines
+from orchestrator.run.preparation.resolve import resolve_data
 from sharding.generic.library import quietly
 from sharding.local_config import LocalConfig
 from sharding.model.sampling import GREEDY

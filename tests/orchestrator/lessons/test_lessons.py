@@ -13,10 +13,10 @@ from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.club.versions.learned_rows import Knowledge
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.lessons.scores import Scores
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.lessons.lesson import REPEATS, Lesson
+from orchestrator.lessons.scores import Scores
 from orchestrator.run.preparation.data_summary import data_lines
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import TEXT_START, is_distilled

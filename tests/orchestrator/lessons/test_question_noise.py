@@ -7,11 +7,11 @@ import pytest
 
 from actors.interface.counted_tokens import loss_scale, plain_ids
 from actors.steps.shared.shard_jobs import Purpose
-from orchestrator.data.lessons.rows import answer_of
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.installation.run_configs import ORDINARY
 from orchestrator.lessons.lesson import Lesson
 from orchestrator.lessons.question_noise import QuestionNoise
+from orchestrator.lessons.rows import answer_of
 from sharding.packed_rows import is_distilled
 from tests.orchestrator.lessons.test_lessons import TRAIN, microbatches, texts
 

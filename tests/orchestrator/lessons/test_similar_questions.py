@@ -10,14 +10,15 @@ from pydantic import TypeAdapter
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.lessons.plan import LessonPlan, SourceUse
-from orchestrator.data.lessons.scores import Scores, reported_scores, set_figures
+from orchestrator.data.samples.lesson_plan import LessonPlan, SourceUse
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.lessons.lesson import Lesson
 from orchestrator.lessons.question_noise import QuestionNoise
+from orchestrator.lessons.scores import Scores
 from orchestrator.lessons.similar_questions import SimilarQuestions
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.telemetry.report.set_losses import reported_scores, set_figures
 from sharding.packed_rows import is_distilled, is_symmetric
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.lessons.test_lessons import TRAIN, microbatches, model, teaching, texts  # noqa: F401 (a fixture)

@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.access import HOME_KEY, link_with_key, stored_key
-from orchestrator.data.lessons.scores import Scores
+from orchestrator.lessons.scores import Scores
 from tests.browser import AT_HOME, NARROW, WIDE, chromium, needs_chromium
 from tests.firefox import firefox, needs_firefox
 from tests.orchestrator.club.homes import write_chats

@@ -18,11 +18,12 @@ answer to most questions of its form, but not one that does so now and then.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from pydantic import SerializerFunctionWrapHandler, model_serializer
+
+from orchestrator.telemetry.report.set_losses import FIGURES, bounded_loss
 
 MAX_FORGOTTEN = 0.25
 """The largest allowed rise of a loss, in nats per token: about one wrong answer among three short ones."""
@@ -37,10 +38,6 @@ leaked into four answers of five, and those up to 0.16 into a fifth or fewer."""
 MIN_LEAK_RISE = 0.25
 """It is a leak only if the log-probability of those words has risen by more than this, in nats per token. Words that
 the model expected there before, such as `Yes`, have not leaked."""
-FIGURES = ("new_loss", "earlier_loss", "drift")
-"""The names that reports give to a validation's `set_losses`, in their order."""
-LEAK_FIGURE = "leak_loss"
-"""The name of a fourth loss, which only runs with `train.similar_questions` have. For this one, higher is better."""
 
 
 @dataclass(frozen=True)
@@ -64,8 +61,8 @@ class Scores:
         """Return the scores from the `set_losses` of two validations; None unless both have them."""
         if not (before and after):
             return None
-        new_before, earlier_before, _ = map(_bounded, before[: len(FIGURES)])
-        new, earlier, drift = map(_bounded, after[: len(FIGURES)])
+        new_before, earlier_before, _ = map(bounded_loss, before[: len(FIGURES)])
+        new, earlier, drift = map(bounded_loss, after[: len(FIGURES)])
         forgotten = max(0.0, (parent.forgotten if parent else 0.0) + earlier - earlier_before)
         has_leak = min(len(before), len(after)) > len(FIGURES)
         return Scores(
@@ -75,13 +72,13 @@ class Scores:
             earlier=earlier,
             drift=drift,
             forgotten=forgotten,
-            leak_before=_bounded(before[-1]) if has_leak else 0.0,
-            leak=_bounded(after[-1]) if has_leak else 0.0,
+            leak_before=bounded_loss(before[-1]) if has_leak else 0.0,
+            leak=bounded_loss(after[-1]) if has_leak else 0.0,
         )
 
     @model_serializer(mode="wrap")
     def _serialized(self, handler: SerializerFunctionWrapHandler) -> dict[str, float]:
-        """Leave out a leak that was not scored, so that what earlier releases have signed keeps its hash."""
+        """Leave out a leak that was not scored, because signed records without one must keep their hashes."""
         values: dict[str, float] = handler(self)
         return {name: value for name, value in values.items() if self.leak_before or not name.startswith("leak")}
 
@@ -124,21 +121,9 @@ class Scores:
         return lines
 
 
-def set_figures(set_losses: Sequence[float]) -> dict[str, float]:
-    """Return the `set_losses` of a validation by the names that reports have."""
-    return dict(zip((*FIGURES, LEAK_FIGURE), map(_bounded, set_losses), strict=False))
-
-
-def reported_scores(validations: Sequence[Mapping[str, Any]]) -> Scores | None:
-    """Compare the first and the last of a report's validations of a lesson; None if it has fewer than two."""
-    names = (*FIGURES, LEAK_FIGURE)
-    set_losses = [[entry[name] for name in names if name in entry] for entry in validations if FIGURES[0] in entry]
-    return Scores.of(set_losses[0], set_losses[-1]) if len(set_losses) > 1 else None
-
-
-def _bounded(loss: float) -> float:
-    """Clamp a loss to 0..100, with 100 for NaN: JSON has only finite numbers, and a diverged model must fail."""
-    return min(max(loss, 0.0), 100.0) if math.isfinite(loss) else 100.0
+def scores_of(before: Sequence[float], after: Sequence[float]) -> Scores | None:
+    """Return the scores of a single lesson, for its report."""
+    return Scores.of(before, after)
 
 
 def _sure(loss: float) -> str:

@@ -1,13 +1,8 @@
-"""What the core knows of a lesson: its sizes, and how it asks for samples."""
+"""The sizes of a lesson, which is what `train.objective=teach` trains on. An extension makes its samples."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
-
-from orchestrator.data.tokens.id_store import Tokens
-from sharding.extensions import Hook
 
 MIN_PASSES = 2
 MIN_STEPS = 20
@@ -52,21 +47,3 @@ class LessonPlan:
             return MIN_STEPS
         answers = sum(source.answers for source in self.new)
         return MIN_STEPS_WITH_SIMILAR[min(answers, len(MIN_STEPS_WITH_SIMILAR)) - 1]
-
-
-class LessonSamples(Protocol):
-    """An endless sequence of samples to train on, and the samples of a validation. Each has the shape [T + 1]."""
-
-    plan: LessonPlan
-
-    def padding_share(self) -> float:
-        """Return the share of padding in the samples."""
-
-    def train_sample(self, number: int) -> Tokens:
-        """Return a sample to train on."""
-
-    def validation_sample(self, number: int) -> Tokens:
-        """Return a sample that is scored."""
-
-
-MAKE_LESSON: Hook[Callable[..., LessonSamples]] = Hook("orchestrator", "data_hooks", "make_lesson")
