@@ -14,16 +14,16 @@ class AbsentVoters(Part):
     """Asks the mesh about each voter that has been unreachable for long, and is not declared dead."""
 
     def slot_begun(self) -> None:
-        """The view may have new members."""
+        """Watch all unreachable members, since the view may have new ones."""
         for peer in sorted(self._context.view.peers - self._context.peers.reachable):
             self._watch(peer)
 
     def peer_lost(self, peer: str) -> None:
-        """The time of a voter begins."""
+        """Start the deadline of a member that has become unreachable."""
         self._watch(peer)
 
     def peer_up(self, peer: str) -> None:
-        """The mesh knows this peer."""
+        """Cancel the deadline of a peer that is reachable again."""
         self._context.timeouts.cancel(("absent", peer))
 
     @on_timer("absent")

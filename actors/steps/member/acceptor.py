@@ -1,4 +1,10 @@
-"""Voting on what a slot's leader proposes: the acceptor of Paxos phases 1 and 2."""
+"""Voting on what a slot's leader proposes: the acceptor of Paxos phases 1 and 2.
+
+A leader first sends `Prepare` (phase 1). A voter answers with a `Promise` to ignore lower ballots, and names any
+proposal that it has already accepted. The leader then sends `Accept` with its proposal (phase 2), which is decided once
+a quorum answers `Accepted`. `view.tolerated` is the number of voters that may lie. If it is above 0, a quorum must
+first *endorse* a proposal, and `ProposalCheck` also compares it with what this voter knows.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +73,7 @@ class PaxosAcceptor(Part):
 
     @on_message(Prepare)
     def prepare(self, peer: str, message: Prepare) -> None:
-        """A member wants to lead the slot."""
+        """Answer a member that wants to lead the slot: promise to follow it, or reject its ballot."""
         context = self._context
         paxos = self._context.paxos
         needs_mandate = paxos.needs_mandate(message.ballot)
@@ -91,7 +97,7 @@ class PaxosAcceptor(Part):
 
     @on_message(Accept)
     def accept(self, peer: str, message: Accept) -> None:
-        """The leader proposes a decision."""
+        """Check the leader's proposal, and answer with a signed vote unless a rule or a higher promise forbids that."""
         context = self._context
         signed = message.signed
         if context.view.is_outside_committee(peer) or context.view.is_outside_committee(context.me.peer_id):
@@ -102,7 +108,8 @@ class PaxosAcceptor(Part):
             if signed is None or (signed.ballot, signed.digest) != wanted or not see(context, signed):
                 context.ignore("a proposal that its leader has not signed")
                 return
-        if message.ballot >= context.paxos.promised and (wrong := self._forbids(peer, message)):  # else it is rejected
+        # An outdated ballot is not checked, since `on_accept` rejects it below.
+        if message.ballot >= context.paxos.promised and (wrong := self._forbids(peer, message)):
             if (peer, wrong) not in self._refused:
                 context.notify(ProposalRefused(context.named(peer), wrong))
             self._refused.add((peer, wrong))
@@ -116,7 +123,7 @@ class PaxosAcceptor(Part):
 
     @on_message(BallotRejected)
     def rejected(self, peer: str, message: BallotRejected) -> None:
-        """A member has promised a higher ballot to another leader."""
+        """Note that a member has promised a higher ballot to another leader, and so no longer follows this one."""
         paxos = self._context.paxos
         was_ahead = peer in paxos.voters_ahead
         paxos.on_rejected(peer, message)

@@ -1,4 +1,9 @@
-"""Tells a microbatch that is not finite wherever it is computed from a faulty machine, and words the advice. Pure."""
+"""Decides whether the data or a machine causes a value that is not finite, and words the advice for the user.
+
+After such a value, the stage's replicas *trace* their passes to find where it arises (its `Origin`). `Glitches` enters
+each traced failure of a *founder*, a trusted member, in `TracedFailures`. If the same microbatch fails again, the
+samples are the cause, and the run skips them or ends. Nothing here sends messages or changes the context.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +36,15 @@ class TracedFailures:
         self._by_founder[peer] += 1
 
     def include(self, founders: Collection[str]) -> bool:
-        """Whether all of these have failed, so that no single machine is the cause."""
+        """Whether all of these founders have failed, so that no single machine is the cause."""
         return self._by_founder.keys() >= set(founders)
 
     def confirm(self, microbatch: SpoiltMicrobatch, founders: Collection[str]) -> bool:
-        """Whether a microbatch would fail anywhere: it has on two machines, or twice while no machine is sound."""
+        """Whether a microbatch would fail anywhere.
+
+        It would if it has failed on two machines. If all founders have failed, two failures on one machine are enough,
+        or `MAX_FAILURES` of the last machine on any microbatches.
+        """
         peers = self._by_microbatch[_key(microbatch)]
         is_repeated = len(peers) >= CONFIRMATIONS or self._by_founder[peers[-1]] >= MAX_FAILURES
         return len(set(peers)) >= CONFIRMATIONS or (is_repeated and self.include(founders))
@@ -46,7 +55,7 @@ def _key(microbatch: SpoiltMicrobatch) -> tuple[int, int, Purpose]:
 
 
 def skip_of(context: StepContext, microbatch: SpoiltMicrobatch) -> Change:
-    """Return the change by which the microbatch's step begins after it. A step's samples have to be consecutive."""
+    """Return the change that skips a step's samples up to and including this microbatch: they must be consecutive."""
     assert context.setup.steering is not None
     skipped = (microbatch.index + 1) * context.setup.train.microbatch_size
     first = context.setup.steering.sample_at(microbatch.step)

@@ -1,4 +1,9 @@
-"""Which decisions of others are believed: those that a quorum of a known view has signed."""
+"""Decides whether a decision that a peer has sent is believed: normally, if a quorum of a known view has signed it.
+
+`DecisionLog` asks before it takes one. A view's voters sign the change to the next view, so a participant can follow
+the signatures from any view that it knows. A `Decided` message brings these changes along as `earlier`. If they do not
+fit, it is `abridged`, and they are fetched in *pages*.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +35,12 @@ class DecisionCheck:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._heard: dict[str, Decided] = {}
-        """Holder of keys -> the newest decision that it knows, while none of them can be checked."""
+        """Who speaks through a peer (`peers.holder`) -> the newest decision it has sent, while none can be checked."""
         self._unproven: Decided | None = None
         """What others agree on, although they cannot show the changes of view that lead to it."""
 
     def believes(self, peer: str, message: Decided) -> bool:
-        """Whether a decision that is newer than the known one was made by the run."""
+        """Whether a decision that is newer than the known one was made by the run. May ask the peer for proofs."""
         context = self._context
         view = self._context.view
         proofs = self._context.proofs
@@ -59,6 +64,7 @@ class DecisionCheck:
             self._unproven = None
             context.timeouts.cancel(("newcomer",))
             return True
+        # The proof has failed. If its view is known here, it is invalid. Otherwise changes of view are missing.
         is_unproven = message.proof.view_number <= reached.number
         if is_unproven and context.absence.reports_unproven_decisions:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))

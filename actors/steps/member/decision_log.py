@@ -56,7 +56,7 @@ class DecisionLog(Part):
         """Whether users were last told that the view cannot tolerate its liars."""
 
     def begin(self) -> None:
-        """Begin with the decision that this process has from the one before it, which may not have reported it."""
+        """Report the decision that this process has restored, as its predecessor may not have, and continue from it."""
         self._report(self._context.decision)
         if self._context.decision.finished:
             self._finish()
@@ -65,7 +65,7 @@ class DecisionLog(Part):
             self._context.everyone.slot_begun()
 
     def decided(self, change: DecisionChange) -> None:
-        """Pass the hook on."""
+        """Pass the hook on to the tie break."""
         self._tie_break.decided(change)
 
     def peer_up(self, peer: str) -> None:
@@ -75,7 +75,7 @@ class DecisionLog(Part):
 
     @on_message(DecisionRequest)
     def requested(self, peer: str, message: DecisionRequest) -> None:
-        """A participant asks for newer decisions than that of a slot.
+        """Send a participant the decisions that are newer than its slot, and note whether it has a store.
 
         If it is ahead of this one, it is asked back: when this one asked, it may have had no link to it yet.
         """
@@ -91,7 +91,7 @@ class DecisionLog(Part):
 
     @on_message(Accepted)
     def accepted(self, peer: str, message: Accepted) -> None:
-        """A member has voted for what this one proposed."""
+        """Count a signed vote for this leader's proposal. With a quorum, hand the decision to the tie break."""
         context = self._context
         proposer = self._context.paxos.proposer
         proposal = proposer.proposal if proposer is not None and proposer.ballot == message.ballot else None
@@ -110,7 +110,7 @@ class DecisionLog(Part):
 
     @on_message(Decided)
     def learned(self, peer: str, message: Decided) -> None:
-        """Another participant knows this decision."""
+        """Take a newer decision from a peer if it can be believed, and ask for the next page if there is one."""
         self._departure.heard(peer, message.decision)
         if message.decision.slot > self._context.decision.slot and self._check.believes(peer, message):
             self.take(message)
@@ -119,7 +119,7 @@ class DecisionLog(Part):
 
     @on_timer("newcomer")
     def answers_are_in(self, timer: str, text: str) -> None:
-        """No answer has had a proof that this participant can check, and all others have had time to answer."""
+        """Take the decision that most peers report, since none has sent a proof that can be checked here in time."""
         if (message := self._check.most_say()) is not None:
             self.take(message)
 
@@ -131,6 +131,7 @@ class DecisionLog(Part):
         decision = message.decision
         goes_backward = (len(decision.rollbacks), decision.step) < (len(known.rollbacks), known.step)
         decision.follow(known)
+        # A view and a roster that are the very objects of the known decision have been checked before.
         is_checked = decision.view is known.view and decision.roster is known.roster and known.slot > 0
         if not (is_checked or decision.is_plausible(context.setup.stages)) or goes_backward:
             context.ignore("an impossible decision")
@@ -167,7 +168,7 @@ class DecisionLog(Part):
             context.everyone.slot_begun()
 
     def _finish(self) -> None:
-        """The closing decision is known: nothing is left to decide."""
+        """End this participant's part in the run after the closing decision, and report an early stop."""
         context = self._context
         if (best := context.decision.best) is not None and best.last_commit:
             is_patience = context.setup.train.patience or not context.setup.train.learned_loss
@@ -186,7 +187,8 @@ class DecisionLog(Part):
         context = self._context
         context.times.decided_at = context.now
         step_s = record.seconds / max(1, record.commit - record.step)
-        context.times.step_s = min(step_s, 2 * context.times.step_s or step_s)  # a round's time includes its pauses
+        # A round's time includes its pauses, so the estimate may at most double. It is 0 before the first commit.
+        context.times.step_s = min(step_s, 2 * context.times.step_s or step_s)
         by_name = {member.name: member.peer_id for member in decision.members} if decision.has_details else {}
         context.speeds.learn({by_name[name]: speed for name, speed in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()

@@ -1,6 +1,9 @@
-"""Decisions travel as small heads. This makes them whole, with the roster that `roster_transfer.py` fetches.
+"""Keeps the messages with decisions small in a large run, by leaving out what receivers already have.
 
-A decision is whole before any other part sees it. So no part acts on one whose members and assignments it lacks.
+A decision has two large parts: its *roster* (the members and their assignments) and a commit's *details*. A *head*, or
+*thin* decision, names them by their hashes, and may carry the change from the previous roster. `ThinMessages` thins
+outgoing decisions and makes incoming ones *whole* before any other part sees them, so no part acts on a decision whose
+roster it lacks. `RosterTransfer` fetches unknown rosters, and `DetailsTransfer` the details.
 """
 
 from __future__ import annotations
@@ -26,11 +29,11 @@ CARRIERS = frozenset((Accept, Decided, Promise))
 
 
 class ThinMessages:
-    """Converts messages at the edge of the protocol.
+    """Thins the decisions in outgoing messages, and makes those in incoming messages whole.
 
     Args:
         context: shared state.
-        rosters: has them, or fetches them.
+        rosters: knows the rosters, or fetches them.
     """
 
     def __init__(self, context: StepContext, rosters: RosterTransfer) -> None:
@@ -40,12 +43,14 @@ class ThinMessages:
     # Sending
 
     def thin(self, effects: list[Effect]) -> None:
-        """Replace the decisions in the messages that are to be sent."""
-        whole = thin = None
+        """Replace the decisions in outgoing messages by heads. A message to several peers is converted once."""
+        whole = None
+        thin = None
         for place, effect in enumerate(effects):
             if type(effect) is Send and type(effect.message) in CARRIERS:
                 if effect.message is not whole:
-                    whole, thin = effect.message, self._thinned(effect.message)  # type: ignore[arg-type]
+                    whole = effect.message
+                    thin = self._thinned(effect.message)  # type: ignore[arg-type]
                 if thin is not whole:
                     effects[place] = Send(effect.to, thin)
 
@@ -54,18 +59,22 @@ class ThinMessages:
         decisions = _decisions(message)
         if isinstance(message, Accept):
             self.rosters.proposed = message.decision
-        if all(one.travels_whole(few) for one in decisions):
+        if all(decision.travels_whole(few) for decision in decisions):
             return message
         heads = []
         room = CHANGE_BYTES
         base = self.rosters.before(decisions[0].slot)
-        for one in decisions:
-            change = one.roster.change_from(base) if base is not None and base.digest != one.roster.digest else None
-            if change is not None and (room := room - change.weight) < 0:
-                change = None
-            details = not isinstance(message, Decided) or len(one.members) <= few
-            heads.append(one if one.travels_whole(few) else thinned(one, change, details=details))
-            base = one.roster
+        for decision in decisions:
+            change = None
+            if base is not None and base.digest != decision.roster.digest:
+                change = decision.roster.change_from(base)
+            if change is not None:
+                room -= change.weight
+                if room < 0:
+                    change = None
+            details = not isinstance(message, Decided) or len(decision.members) <= few
+            heads.append(decision if decision.travels_whole(few) else thinned(decision, change, details=details))
+            base = decision.roster
         return _with_decisions(message, heads)
 
     # Receiving
@@ -74,15 +83,15 @@ class ThinMessages:
         """Return a message with whole decisions; None if it is of no use, or waits for a roster."""
         context = self._context
         heads = _decisions(message)
-        if any(one.thin is not None for one in heads):
-            found = self._restored(peer, message, heads)
-            if found is None:
+        if any(decision.thin is not None for decision in heads):
+            restored_message = self._restored(peer, message, heads)
+            if restored_message is None:
                 return None
-            message = found
+            message = restored_message
         else:
-            for one in heads[-1:]:
-                one.follow(context.decision)
-        if not isinstance(message, Decided) and not all(one.has_details for one in _decisions(message)):
+            for decision in heads[-1:]:
+                decision.follow(context.decision)
+        if not isinstance(message, Decided) and not all(decision.has_details for decision in _decisions(message)):
             context.ignore("a proposal without its details")
             return None
         if isinstance(message, Accept):
@@ -90,6 +99,7 @@ class ThinMessages:
         return message
 
     def _restored(self, peer: str, message: Carrier, heads: list[Decision]) -> Carrier | None:
+        """Return a message with its heads made whole. If a roster is unknown, ask for it and return None."""
         context = self._context
         known = self._context.decision
         if isinstance(message, Decided) and message.decision.slot <= known.slot:  # it only says how far its sender is
@@ -109,29 +119,34 @@ class ThinMessages:
         """Return the decisions of one message, of which each may change the roster of the one before."""
         if len(heads) > MAX_VIEW_CHANGES + MAX_RECENT + 1:
             raise ValueError("more decisions than anyone keeps")
-        found: list[Decision] = []
+        decisions: list[Decision] = []
         reader = DetailsReader()
         proposed = self.rosters.proposed
 
         def known(digest: bytes) -> Roster | None:
-            return found[-1].roster if found and found[-1].roster.digest == digest else self.rosters.known(digest)
+            return (
+                decisions[-1].roster
+                if decisions and decisions[-1].roster.digest == digest
+                else self.rosters.known(digest)
+            )
 
         for head in heads:
             if head.thin is None:
-                found.append(head)
+                decisions.append(head)
             elif proposed is not None and proposed.slot == head.slot and proposed.digest == head.digest:
-                found.append(proposed)
+                decisions.append(proposed)
             else:
-                found.append(restored(head, roster_for(head, known), reader, check=not signed))
-        return found
+                decisions.append(restored(head, roster_for(head, known), reader, check=not signed))
+        return decisions
 
 
 def _decisions(message: Carrier) -> list[Decision]:
     """Return the decisions in a message, the newest last."""
     if isinstance(message, Promise):
         return [message.accepted.decision] if message.accepted is not None else []
-    earlier = message.earlier or () if isinstance(message, Decided) else ()
-    return [*(one.decision for one in earlier), message.decision]
+    if isinstance(message, Decided) and message.earlier:
+        return [*(proven.decision for proven in message.earlier), message.decision]
+    return [message.decision]
 
 
 def _with_decisions(message: Carrier, decisions: list[Decision]) -> Carrier:
@@ -140,6 +155,6 @@ def _with_decisions(message: Carrier, decisions: list[Decision]) -> Carrier:
         return replace(message, accepted=replace(message.accepted, decision=decisions[-1]))
     if isinstance(message, Decided) and message.earlier:
         pairs = zip(decisions, message.earlier, strict=False)
-        earlier = tuple(ProvenDecision(decision, one.proof) for decision, one in pairs)
+        earlier = tuple(ProvenDecision(decision, proven.proof) for decision, proven in pairs)
         return replace(message, decision=decisions[-1], earlier=earlier)
     return replace(message, decision=decisions[-1])

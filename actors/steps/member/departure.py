@@ -1,4 +1,8 @@
-"""How a participant leaves the run in order. `interruption.py` has what it does if there is no time for that."""
+"""Lets a participant leave the run in good order, and handles the `Abort` with which another member ends.
+
+A participant that wants to leave asks the voters to remove it from the view, and goes on working until they do. It ends
+once they have confirmed that decision. A preempted participant has no time for that; see `interruption.py`.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +44,12 @@ class Departure(Part):
         """Participants for which the run has ended in this slot."""
 
     def decided(self, change: DecisionChange) -> None:
-        """The run continues."""
+        """Forget who has ended the run, since a new decision shows that it continues."""
         self._ended.clear()
 
     @on_message(Abort)
     def aborted(self, peer: str, message: Abort) -> None:
-        """The run has ended for another participant. It ends here, too, if more voters say so than may lie.
+        """End the run here if more voters than may lie have ended it. Otherwise treat the sender as lost.
 
         If the user of a ticket stops, or its machine fails, the run has only lost that participant. A member
         without a vote counts only if a user stops it, since the owner's site may have no seat in the committee.
@@ -110,13 +114,14 @@ class Departure(Part):
         return True
 
     def heard(self, peer: str, decision: Decision) -> None:
-        """A member says which decision is the newest that it knows."""
+        """Count a member as having confirmed the leave if it knows the newest decision, and leave if that is enough."""
         if self._leaving_since < math.inf and not self._gone and decision.slot >= self._context.decision.slot:
             self._confirmed.add(peer)
             if self.is_released():
                 self._depart()
 
     def _part(self) -> None:
+        """Leave if released. Otherwise send the decision to the voters that have not confirmed it, and retry later."""
         context = self._context
         if self.is_released():
             self._depart()
@@ -133,6 +138,7 @@ class Departure(Part):
         return [peer for peer in voters if peer in context.peers.reachable and peer not in self._confirmed]
 
     def is_released(self) -> bool:
+        """Whether the wait for confirmations is over: all reachable voters have confirmed, or time has run out."""
         setup = self._context.setup
         waited = self._context.now - self._leaving_since
         if self._context.decision.slot < 0:
@@ -148,12 +154,12 @@ class Departure(Part):
 
     @on_timer("farewell")
     def go_on(self, timer: str, text: str) -> None:
-        """Some members have not confirmed yet that they know the decision."""
+        """Retry leaving, since some members have not confirmed the decision yet."""
         self.go()
 
     @on_timer("depart")
     def ask_again(self, timer: str, text: str) -> None:
-        """No decision has let this member go yet."""
+        """Repeat the request to leave, since no decision has granted it yet."""
         self.request_leave()
 
     def request_leave(self) -> None:

@@ -22,7 +22,7 @@ PATIENCE = 3
 
 
 def is_about_details(event: Event) -> bool:
-    """Whether this part handles an event."""
+    """Whether `DetailsTransfer` handles an event."""
     return isinstance(getattr(event, "message", event), DetailsWanted | DetailsRequest | DetailsAnswer)
 
 
@@ -39,7 +39,7 @@ class _Wanted:
 
 
 class DetailsTransfer(Part):
-    """The part that transfers the details of commits.
+    """Fetches the details of commits from voters for the participant that writes the report, and provides them.
 
     It has no timer, as it also works after the end of the run: `DetailsWanted` is repeated until it is answered.
     """
@@ -52,7 +52,7 @@ class DetailsTransfer(Part):
 
     @on_message(DetailsRequest)
     def requested(self, peer: str, message: DetailsRequest) -> None:
-        """A participant keeps the report."""
+        """Send the details of a slot to the participant that writes the report, within its allowance."""
         packed = self._context.kept_details.of(message.slot)
         if self._allowance.take(peer, len(packed)):
             self._context.send(peer, DetailsAnswer(message.slot, packed))
@@ -62,29 +62,31 @@ class DetailsTransfer(Part):
         """Ask for what is new or overdue, and forget what is not wanted any more."""
         context = self._context
         until = context.now + PATIENCE * context.setup.min_timeout_s
-        self._wanted = {slot: self._wanted.get(slot) or _Wanted(one, until, set()) for slot, one in event.commits}
+        self._wanted = {slot: self._wanted.get(slot) or _Wanted(digest, until, set()) for slot, digest in event.commits}
         for slot, wanted in list(self._wanted.items()):
             if context.now >= wanted.due:
                 self._ask(slot)
 
     def _ask(self, slot: int) -> None:
-        """Participants begin with different voters, and ask the leader last."""
+        """Ask the next voter, or give up. Participants begin with different voters, and ask the leader last."""
         context = self._context
         wanted = self._wanted[slot]
         me = self._context.me.peer_id
-        voters = [one.peer_id for one in context.view.voting if one.peer_id not in {me, *wanted.lacking}]
-        here = [peer for peer in voters if peer in context.peers.reachable]
-        if not (here if context.finished or context.failed else voters) or context.now >= wanted.given_up_at:
+        voters = [voter.peer_id for voter in context.view.voting if voter.peer_id not in {me, *wanted.lacking}]
+        reachable = [peer for peer in voters if peer in context.peers.reachable]
+        # While the run goes on, an unreachable voter may return.
+        candidates = reachable if context.finished or context.failed else voters
+        if not candidates or context.now >= wanted.given_up_at:
             self._done(slot, None)
-        elif here:
-            here.sort(key=lambda peer: (peer == context.leader.peer_id, peer < me))
-            context.send(here[wanted.asked % len(here)], DetailsRequest(slot))
+        elif reachable:
+            reachable.sort(key=lambda peer: (peer == context.leader.peer_id, peer < me))
+            context.send(reachable[wanted.asked % len(reachable)], DetailsRequest(slot))
             wanted.asked = wanted.asked + 1
             wanted.due = context.now + ANSWER_HEARTBEATS * context.setup.heartbeat_s
 
     @on_message(DetailsAnswer)
     def answered(self, peer: str, message: DetailsAnswer) -> None:
-        """A voter sends details, or has none."""
+        """Take a voter's details if they have the right digest, and otherwise ask the next voter."""
         wanted = self._wanted.get(message.slot)
         if wanted is None or peer in wanted.lacking or not self._context.view.has_vote(peer):
             return

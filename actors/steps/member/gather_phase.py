@@ -1,4 +1,8 @@
-"""Paxos phase 1: ask all members for a promise and for what they hold, until a quorum has answered."""
+"""Paxos phase 1: ask all members for a promise and for what they hold, until a quorum has answered.
+
+`Leader` begins with this phase unless it already knows what the members hold. It ends in the vote if a voter has
+already accepted a proposal for this slot, and otherwise in the work phase, which plans from the members' reports.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ class GatherPhase(Phase):
         return {peer for peer in silent if context.trust.is_heard(peer) and not self._is_silent_leader(peer)}
 
     def _is_silent_leader(self, peer: str) -> bool:
-        """A round that can do without any member does not wait again for the leader that it has given up."""
+        """Whether a peer is the slot's first leader and has long been silent, in a round that can do without anybody.
+
+        Such a round does not wait again for the leader that it has just given up.
+        """
         context = self._context
         if context.trust.waits_for_silent_leader or peer != context.view.ballot_owner(context.paxos.slot, 0).peer_id:
             return False
@@ -48,7 +55,10 @@ class GatherPhase(Phase):
         return self.name
 
     def _wait(self) -> None:
-        """Removed voters may have made a decision that only one of the other members knows, so all get longer then."""
+        """Start the timeout for the answers.
+
+        It is longer if voters were removed: they may have made a decision that only one of the other members knows.
+        """
         context = self._context
         view = self._context.view
         seconds = WAIT_HEARTBEATS * context.setup.heartbeat_s
@@ -77,7 +87,7 @@ class GatherPhase(Phase):
         return self.name
 
     def peers_changed(self, lost: list[str]) -> LeaderPhase:
-        """A member that cannot be reached is not awaited."""
+        """Stop waiting for members that cannot be reached."""
         self._awaited = self._without_report()
         return self._gathered(late=False)
 

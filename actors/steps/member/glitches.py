@@ -1,7 +1,10 @@
 """What follows when a value is not finite: who is told, who is suspended, and when the run has diverged.
 
 A *glitch* is such a value in a member's own work. The member discards that work, and gets a *strike*. A member that
-receives such a value drops only the microbatch, and the strike goes to the sender.
+receives such a value drops only the microbatch, and the strike goes to the sender. After `MAX_STRIKES`, a member is
+excluded from the round. If a stage's trusted members, its *founders*, all keep failing, the cause is the samples (see
+`bad_samples.py`) or the weights, and the run skips the samples or ends. *Contributors* are the untrusted members of an
+open run.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from actors.steps.shared.step_state import StepContext
 from sharding.finite import Place
 
 MAX_TRIES = 30
-"""The strikes in one round after which a member is given up that the round keeps needing, as for its corpus."""
+"""The strikes in one round after which to give up even a member that the round needs, for example for its corpus."""
 MAX_ACCUSED = 2
 """The neighbours that a member can accuse in one round, unless it is a founder that accuses contributors."""
 
@@ -96,7 +99,9 @@ class Glitches(Part):
             context.faults.traces_values = False
             self._traced.clear()
             self._strikes.clear()
-            self._failures = {stage: found for stage, found in self._failures.items() if _lacks_work(change, stage)}
+            self._failures = {
+                stage: failures for stage, failures in self._failures.items() if _lacks_work(change, stage)
+            }
             if self._tested_stage is not None and not _lacks_work(change, self._tested_stage):
                 self._tested_stage = None
             context.faults.excluded_from_round = set()
@@ -106,7 +111,7 @@ class Glitches(Part):
     # What happens here
 
     def glitched(self, computed: Computed | None = None) -> None:
-        """Tell the voters. The report follows the message, so that the leader plans only once."""
+        """Abandon the average, and tell the voters. The report follows the message, so the leader plans only once."""
         self._averaging.abandon()
         message = Glitched(self._context.step_id, next(self._numbers))
         if computed is not None and computed.failure is not None:
@@ -118,7 +123,7 @@ class Glitches(Part):
         self._self_report.send()
 
     def input_refused(self, sender: str, purpose: Purpose, index: int) -> None:
-        """Tell the voters, and the sender, whose user should know why it gets no more work."""
+        """Tell the voters of an input that is not finite. Also tell its sender, whose user should know the reason."""
         self._tell(NotFiniteReceived(self._context.step_id, next(self._numbers), sender, purpose, index), sender)
 
     def _tell(self, message: Glitched | NotFiniteReceived, *others: str) -> None:
@@ -131,7 +136,7 @@ class Glitches(Part):
 
     @on_message(Glitched)
     def glitch_reported(self, sender: str, message: Glitched) -> None:
-        """A member has discarded its work."""
+        """Give a strike to a member that has discarded its work, blame it or the samples, and plan the work again."""
         context = self._context
         member = context.view.member(sender)
         if member is None or not self._add_strike(sender, sender, message.number):
@@ -173,7 +178,7 @@ class Glitches(Part):
             if microbatch.origin.place is Place.LOSS:  # the weights are sound
                 self._stop.fail_after_saving(reason)
                 return True
-            # Two faulty cards must not end a run that has others.
+            # Two faulty GPUs must not end a run that has others.
             if traced.include(founders) and context.leader.peer_id == context.me.peer_id:
                 context.fail_diverged(reason, names_step=True)
         if not traced.include(founders):
@@ -181,14 +186,17 @@ class Glitches(Part):
         return traced.include(founders)
 
     def _founders_of(self, stage: int) -> list[str]:
-        """Return those that can be reached."""
+        """Return the reachable founders of a stage."""
         context = self._context
         replicas = {replica.peer_id for replica in context.view.replicas(stage)}
         return founders_among(context, replicas & context.peers.reachable)
 
     @on_message(NotFiniteReceived)
     def refusal_reported(self, sender: str, message: NotFiniteReceived) -> None:
-        """A member has dropped a microbatch. Nothing proves why, so most accusations count only in this round."""
+        """Give a strike to the member whose values a neighbour has refused.
+
+        Nothing proves the accusation, so most accusations count only in this round.
+        """
         context = self._context
         accused = context.view.member(message.peer)
         if accused is not None and context.trust.needs_second_witness(sender):
@@ -209,7 +217,10 @@ class Glitches(Part):
             self._leader.work_dropped(message.peer, (message.purpose, message.index))
 
     def _route_spoilt(self, sender: str, accused: Voter, message: NotFiniteReceived) -> None:
-        """The accuser's own garbage may be the cause. So its word alone only costs the microbatch."""
+        """Handle an accusation that needs a second witness, because the accuser's own garbage may be the cause.
+
+        Until it is confirmed, it only costs the microbatch.
+        """
         context = self._context
         key = (message.purpose, message.index)
         route = context.plan.routes.get(key)
@@ -225,16 +236,21 @@ class Glitches(Part):
         return self._context.me.peer_id in (culprit, self._context.leader.peer_id)
 
     def _may_accuse(self, witness: str, accused: Voter) -> bool:
-        """A liar, or a card that decodes nothing correctly, must not have a whole stage excluded."""
+        """Whether an accusation counts: it must come from a neighbouring stage, and a witness may accuse only a few.
+
+        Otherwise a liar, or a GPU that decodes nothing correctly, could have a whole stage excluded.
+        """
         context = self._context
         member = context.view.member(witness)
         if member is None or abs(member.stage - accused.stage) != 1:
             return False
         if context.trust.outranks(witness, accused.peer_id):
             return True
-        others = [peer for peer in self._strikes.keys() - {witness, accused.peer_id} if self._count(peer, witness)]
+        already_accused = [
+            peer for peer in self._strikes.keys() - {witness, accused.peer_id} if self._count(peer, witness)
+        ]
         most = 1 if context.view.tolerated else MAX_ACCUSED
-        return len(others) < most
+        return len(already_accused) < most
 
     # Strikes
 
@@ -243,7 +259,7 @@ class Glitches(Part):
         return sum(sender == witness for sender, _ in self._strikes.get(peer, ()))
 
     def _add_strike(self, peer: str, witness: str, number: int) -> bool:
-        """Return False for a repeated message, and for a flood. Timeouts then repeat what was lost."""
+        """Record a strike. Return False for a repeated message or a flood; timeouts then repeat what was lost."""
         strikes = self._strikes.setdefault(peer, set())
         if (witness, number) in strikes or self._count(peer, witness) >= MAX_TRIES:
             return False
@@ -316,7 +332,7 @@ class FaultKeeper(Part):
         self._may_return = may_return
 
     def decided(self, change: DecisionChange) -> None:
-        """End the round in the record."""
+        """At the end of a round, adopt the contributors' faults from the commit, and end expired suspensions."""
         context = self._context
         if not (change.next_step or change.rolled_back):
             return

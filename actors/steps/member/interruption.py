@@ -26,6 +26,7 @@ SNAPSHOT_S = 20.0
 SNAPSHOT_BYTES_PER_S = 50e6
 
 LOOK_S = 0.25
+"""How often an interrupted member polls its snapshot."""
 PASSES_S = 600.0
 """The longest wait for the passes that the shards have been given. They write the snapshot only after these."""
 DECISION_S = 5.0
@@ -54,7 +55,7 @@ class Interruption(Part):
         self.poll("interrupted", "")
 
     def slot_begun(self) -> None:
-        """A decision may have stopped all timers."""
+        """Resume polling, since a decision may have stopped all timers."""
         if self._context.process.is_interrupted:
             self.poll("interrupted", "")
 
@@ -76,7 +77,10 @@ class Interruption(Part):
         if self._queue.is_busy and waited_s < PASSES_S:
             self._busy_until = context.now
         gives_up_at = max(self._final_since, self._busy_until) + limit_s
-        if not self._stays() and context.now >= (self._final_since + setup.heartbeat_s if is_saved else gives_up_at):
+        if self._stays():
+            return
+        ends_at = self._final_since + setup.heartbeat_s if is_saved else gives_up_at
+        if context.now >= ends_at:
             context.timeouts.clear()
             context.out.append(Departed(f"{context.me.name} has gone away", returns=True))
 

@@ -37,7 +37,7 @@ class JoinerCheck(Part):
         """Joiners of this stage that were not compared yet -> their last report."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Joiners of an earlier stage cannot be compared with the parameters of another one."""
+        """Forget the joiners after a change of stage, since they cannot be compared with another stage."""
         if change.stage_changed:
             self._joiners.clear()
 
@@ -47,7 +47,7 @@ class JoinerCheck(Part):
 
     @on_message(AdmissionRequest)
     def requested(self, peer: str, message: AdmissionRequest) -> None:
-        """A participant without a vote asks for one."""
+        """Pass a joiner's request for a vote to the leader, and compare its parameters if it has this stage."""
         context = self._context
         known = context.peers.generations.get(peer, -1)
         if context.absence.is_new_process(message.report.generation, known):

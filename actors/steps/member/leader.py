@@ -228,7 +228,7 @@ class Leader(Part):
 
     @on_message(Promise)
     def promise(self, sender: str, message: Promise) -> None:
-        """A member has promised to follow this leader, and reports what it holds."""
+        """Verify a member's promise to follow this leader, and pass it with the member's report to the phase."""
         if not self._is_endorsed(message.accepted):
             self._context.ignore("a promise with a proposal that no quorum has endorsed")
             return
@@ -259,7 +259,7 @@ class Leader(Part):
 
     @on_message(Endorsed)
     def endorsed(self, sender: str, message: Endorsed) -> None:
-        """A voter endorses the proposal. With a quorum, it can be accepted."""
+        """Count a voter's endorsement of the proposal. With a quorum, ask the voters to accept it."""
         context = self._context
         proposer = self._context.paxos.proposer
         if proposer is None or proposer.proposal is None or sender in proposer.endorsed_by:
@@ -275,7 +275,7 @@ class Leader(Part):
 
     @on_message(ReportUpdate)
     def report_update(self, sender: str, message: ReportUpdate) -> None:
-        """A member reports what it holds."""
+        """Pass on a member's report of what it holds, unless it comes from a process that is not admitted."""
         context = self._context
         generation = message.report.generation
         if context.view.is_admitted(sender, generation):
@@ -289,24 +289,24 @@ class Leader(Part):
 
     @on_message(SpeedChanged)
     def speed_changed(self, sender: str, message: SpeedChanged) -> None:
-        """A member has measured another speed in a step of the round."""
+        """Record the speed that a member has measured in a step of the round."""
         self._context.trust.speed_told(sender, message.tokens_per_s)
         self._slot.member_reports.speed_changed(sender, message.tokens_per_s)
 
     @on_message(StageRequest, LeaveRequest, StateAttestation)
     def request(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> None:
-        """A participant asks for a vote, for a stage, or to leave; or a replica confirms the state of a joiner."""
+        """Queue a request for a vote, for a stage or to leave, or a replica's attestation of a joiner's state."""
         if self.admission_queue.receive(sender, message):
             self._continue(self._phase.requested())
 
     @on_message(MicrobatchDone)
     def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:
-        """A microbatch has passed forward and backward through all stages."""
+        """Tell the phase that a microbatch has passed forward and backward through all stages."""
         self._continue(self._phase.microbatch_returned(sender, message))
 
     @on_message(MicrobatchLate)
     def microbatch_late(self, sender: str, message: MicrobatchLate) -> None:
-        """A microbatch did not come back from a participant in time."""
+        """Tell the phase that a microbatch has not come back from a participant in time."""
         self._continue(self._phase.microbatch_overdue(sender, message))
 
     def exclude(self, peers: Iterable[str], why: str) -> None:
@@ -317,16 +317,16 @@ class Leader(Part):
                 self._slot.planner.planned = False
 
     def work_dropped(self, peer: str, key: tuple[Purpose, int] | None = None) -> None:
-        """A member's values were not finite. That has cost the microbatch `key`, or with None all its work."""
+        """Tell the phase that non-finite values have cost the microbatch `key`, or with None all a member's work."""
         self._continue(self._phase.work_dropped(peer, key))
 
     def values_refused(self, witness: str, peer: str, key: tuple[Purpose, int], *, is_confirmed: bool) -> None:
-        """A contributor says that a neighbour's values were not finite, which has cost the microbatch `key`."""
+        """Tell the phase that a contributor has dropped the microbatch `key` for a neighbour's non-finite values."""
         self._continue(self._phase.values_refused(witness, peer, key, is_confirmed=is_confirmed))
 
     @on_message(ReadyToCommit)
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:
-        """A participant holds its stage's average."""
+        """Tell the phase that a participant holds its stage's average."""
         message = self._context.trust.believed_report(sender, message)
         self.kinds.current.member_ready(sender, message)
         self._continue(self._phase.ready_to_commit(sender, message))
@@ -338,16 +338,16 @@ class Leader(Part):
 
     @on_message(AveragingStalled)
     def averaging_stalled(self, sender: str, message: AveragingStalled) -> None:
-        """A participant misses parts of the average."""
+        """Tell the phase that a participant misses parts of the average."""
         self._continue(self._phase.averaging_stalled(sender, message))
 
     def peer_up(self, peer: str) -> None:
-        """A peer can be reached: it may have missed the last order."""
+        """Bring a peer that has become reachable up to date, since it may have missed the last order."""
         self._slot.broadcast.welcome(peer)
         self.peers_changed()
 
     def peer_lost(self, peer: str) -> None:
-        """A peer cannot be reached, so others have to do its work."""
+        """Note that a peer cannot be reached, so that others do its work."""
         self._context.absence.peer_lost(peer, self.admission_queue)
         self.peers_changed()
 
@@ -356,12 +356,12 @@ class Leader(Part):
         self.admission_queue.forget(peer)
 
     def peers_changed(self) -> None:
-        """Peers came or went."""
+        """Forget the reports of unreachable members, and let the phase react to the change of peers."""
         self._continue(self._phase.peers_changed(self._slot.member_reports.forget_unreachable()))
 
     @on_timer(*TIMERS)
     def overdue(self, timer: str, text: str) -> None:
-        """One of the leader's timers has expired."""
+        """Send a heartbeat, or pass another expired timer to the phase."""
         if timer == "heartbeat":
             self._heartbeat()
         else:
@@ -369,14 +369,14 @@ class Leader(Part):
 
     @on_message(ResendOrder)
     def resend_order(self, sender: str, message: ResendOrder) -> None:
-        """A member missed the last order, or the election."""
+        """Repeat the last order for a member that has missed it, and the election's result if it needs that."""
         broadcast = self._slot.broadcast
         if message.ballot < self._context.paxos.promised and broadcast.elected is not None:
             self._context.send(sender, broadcast.elected)
         broadcast.resend(sender)
 
     def announce(self, decided: Decided) -> None:
-        """A quorum has accepted: tell all members, and those that the decision adds."""
+        """Send a decision that a quorum has accepted to all members, and to those that the decision adds."""
         self._slot.broadcast.announce(decided)
 
     # Heartbeats

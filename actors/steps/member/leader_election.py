@@ -1,4 +1,9 @@
-"""Keeps a run able to decide: replaces a leader that has failed."""
+"""Keeps a run able to decide by replacing a leader that has failed.
+
+The members own the ballots of a slot in turn, and a ballot's owner leads. Each voter watches the leader's heartbeats.
+If they stop, the owner of the next ballot starts Paxos phase 1, and the others wait for it. If voters may lie, a leader
+that keeps sending heartbeats but decides nothing is replaced, too.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ class LeaderElection(Part):
         self._extensions = 0
 
     def decided(self, change: DecisionChange) -> None:
-        """The next slot has another leader."""
+        """Reset the ballots and the patience, since the next slot has a leader of its own."""
         self._expected = 0
         self._given_up = -1
         self._patience = 1.0
@@ -66,7 +71,7 @@ class LeaderElection(Part):
         self._await_decision()
 
     def _await_decision(self) -> None:
-        """If voters may lie, a leader that decides nothing is replaced, even if it is not silent."""
+        """Start the leader's deadline if voters may lie: then even a leader that is not silent must decide in time."""
         context = self._context
         self._timed = context.paxos.promised
         if context.view.tolerated and context.paxos.is_voter:
@@ -74,7 +79,7 @@ class LeaderElection(Part):
             context.timeouts.start(context.now, ("slot",), "slot", text, times=self._patience)
 
     def planned(self) -> None:
-        """A plan has come. With local steps, a leader's time is for one step, and begins again with the next."""
+        """Restart the leader's deadline when a plan begins another step of a round. With local steps it is per step."""
         context = self._context
         if context.plan.first_index is None:
             return
@@ -86,7 +91,7 @@ class LeaderElection(Part):
 
     @on_timer("slot")
     def undecided(self, timer: str, text: str) -> None:
-        """The slot takes longer than ever: let others lead, and give each more time than the one before.
+        """Let others lead, since the slot has missed its deadline, and give each leader twice the time of the last.
 
         A leader or candidate keeps its ballot until others replace it. Otherwise it would stay ahead of them for ever.
         """
@@ -100,16 +105,16 @@ class LeaderElection(Part):
         self._await_decision()
 
     def peer_lost(self, peer: str) -> None:
-        """The leader may be gone."""
+        """Check the leader if it is the lost peer."""
         if peer == self._context.leader.peer_id:
             self.watch()
 
     def follower_lost(self) -> None:
-        """A voter has gone on to a higher ballot alone. It ignores this leader's plans, so others must do its work."""
+        """Let others do the work of a voter that has gone on to a higher ballot alone, and so ignores this leader."""
         self._leader.peers_changed()
 
     def restarted(self, peer: str) -> None:
-        """A participant has started another process: if it was a voter, that vote is lost."""
+        """Review the quorum and the leader after a participant has restarted, and so has lost any vote."""
         self._quorum.review()
         if peer == self._context.leader.peer_id:
             self.watch()
@@ -154,7 +159,7 @@ class LeaderElection(Part):
 
     @on_timer("leader")
     def overdue(self, timer: str, text: str) -> None:
-        """The member that should lead is silent."""
+        """Replace a silent leader or, without a vote, ask other members for decisions."""
         if self._context.paxos.is_admitted and not self._context.paxos.is_voter:
             self._ask_others()
         else:
@@ -165,7 +170,9 @@ class LeaderElection(Part):
         context = self._context
         peers = sorted(context.view.peers & context.peers.reachable)
         own = peers.index(context.me.peer_id)
-        for distance in sorted({round(len(peers) ** (power / CONTACTS)) for power in range(CONTACTS)} - {len(peers)}):
+        # Among n peers, ask those at the distances 1, n^(1/3) and n^(2/3). A distance of n would be this member.
+        distances = {round(len(peers) ** (power / CONTACTS)) for power in range(CONTACTS)} - {len(peers)}
+        for distance in sorted(distances):
             context.send(peers[(own + distance) % len(peers)], DecisionRequest(context.decision.slot))
         context.timeouts.after(context.now, ("leader",), SUCCESSOR_HEARTBEATS * context.setup.heartbeat_s, "")
 
@@ -184,14 +191,14 @@ class LeaderElection(Part):
         successor = context.view.ballot_owner(paxos.slot, ballot).peer_id
         timeout_s = LEADER_HEARTBEATS * context.setup.heartbeat_s
         if successor == context.me.peer_id and context.now - self._leader.stepped_down_at < timeout_s:
-            self._expected = above
+            self._expected = above  # this member has just stepped down, so another one gets the time to begin
             context.timeouts.after(context.now, ("leader",), timeout_s, "")
         elif successor == context.me.peer_id:
             context.timeouts.cancel(("leader",))
             self._leader.begin_slot(ballot)
         else:
             seconds = SUCCESSOR_HEARTBEATS * context.setup.heartbeat_s
-            if ballot >= len(context.view.members):
+            if ballot >= len(context.view.members):  # every member has had a turn
                 seconds *= 1 + self._spread(ballot)
             context.timeouts.after(context.now, ("leader",), seconds, "", successor)
 

@@ -1,4 +1,7 @@
-"""Ends a run when its user's parts have raised a second exception.
+"""Ends a run when the user's own code, such as a custom loss, has raised a second exception.
+
+In this file, a *part* is such a piece of code. A *glitch* is a value that is not finite (`glitches.py`), and the
+*founders* are the trusted members.
 
     the first exception ──the shards still hold the commit──> their work is repeated, as after a glitch
             └──they are lost──> new shards; the run saves the commit before it tries the step again

@@ -77,9 +77,9 @@ class PlanFollower(Part):
         self._ready: ReadyToCommit | None = None
         """The last report that an average is ready, kept so that it can be repeated."""
         self._group: frozenset[str] = frozenset()
-        """Those with whom it averages in an attempt. If one is lost, the leader has to hear how far that has got."""
+        """The replicas of a resumable average. If one is lost, the leader has to hear how far that has got."""
         self._heartbeats = 0
-        """The number of heartbeats with which the leader has still waited in the round of `_ready`."""
+        """How many heartbeats since `_ready` was sent show that the leader is still at the same order."""
 
     def shards_lost(self) -> None:
         """Stop repeating `ReadyToCommit`, since the shards that would apply its average are gone."""
@@ -119,7 +119,9 @@ class PlanFollower(Part):
         if context.view.is_outside_committee(context.me.peer_id):
             if order.ballot > paxos.promised and paxos.is_admitted:  # the leader answers with its mandate
                 context.send(peer, ResendOrder(paxos.slot, paxos.promised))
-        elif context.view.tolerated and order.ballot < paxos.promised:  # it does not believe its successor alone
+        elif (
+            context.view.tolerated and order.ballot < paxos.promised
+        ):  # the old leader will not take its successor's word
             context.send(peer, BallotRejected(paxos.slot, paxos.promised))
 
     def follow(self, peer: str, order: Order) -> None:
@@ -209,7 +211,7 @@ class PlanFollower(Part):
 
     @on_event(GradientExported)
     def exported(self, event: GradientExported) -> None:
-        """The shards have exported their gradient; it must hold exactly what the order says."""
+        """Average the exported gradient if it is finite and has exactly the ordered microbatches; else report."""
         order = self._averaging.order
         if order is None or event.step != self._context.step or not self._averaging.awaits(event.number):
             return
@@ -248,13 +250,13 @@ class PlanFollower(Part):
 
     @on_event(Resumed)
     def resumed(self, event: Resumed) -> None:
-        """A long gradient is added in several events, of which this may be the last."""
+        """Continue adding a long gradient, which takes several events, and report the average if it is complete."""
         self._averaging.resumed(event)
         self.report_average()
 
     @on_event(OffloadDone)
     def offload_done(self, event: OffloadDone) -> None:
-        """A thread has added or hashed a chunk, which may be the last of an average."""
+        """Take a chunk that a thread has added or hashed, and report the average if it is complete."""
         self._context.offloads.finish(event)
         self.report_average()
 
@@ -262,7 +264,7 @@ class PlanFollower(Part):
         return self._context.plan.last_order == (order.slot, order.ballot, order.number)
 
     def report_average(self) -> None:
-        """Tell the leader when the round is done."""
+        """Tell the leader once the average is complete and the spot checks allow it."""
         order = self._averaging.order
         if order is None or self._averaging.completed is None or not self._averaging.complete:
             return
@@ -281,7 +283,7 @@ class PlanFollower(Part):
         if context.process.is_interrupted:
             return
         worker = self._worker
-        seen = worker.credited_work(order) if digest else None
+        credited = worker.credited_work(order) if digest else None
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
@@ -292,13 +294,14 @@ class PlanFollower(Part):
         earlier = self._ready
         is_repeated = earlier is not None and self._averaging.has(earlier.average_hash)
         if earlier is not None and order.attempts and digest and is_repeated:
-            speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
+            # The same average is reported again. Repeat its measurements, which no commit's record has yet.
+            speed = earlier.tokens_per_s
+            traffic = earlier.traffic
+            profile = earlier.profile
         else:
-            speed, traffic, profile = (
-                worker.measure(),
-                context.paths.with_direct_bytes(self._traffic()),
-                self._profile(),
-            )
+            speed = worker.measure()
+            traffic = context.paths.with_direct_bytes(self._traffic())
+            profile = self._profile()
         if order.flow is None:
             profile = profile.without_directions()
         report = ReadyToCommit(
@@ -312,7 +315,7 @@ class PlanFollower(Part):
             tokens_per_s=speed,
             traffic=traffic,
             profile=profile,
-            receipt=context.proofs.confirm(order.slot, seen) if seen is not None else b"",
+            receipt=context.proofs.confirm(order.slot, credited) if credited is not None else b"",
             signed=signed,
             sums=sums,
             passes=worker.passes,

@@ -34,7 +34,9 @@ CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns",
 
 
 class ProposalCheck:
-    """Each voter checks what it can. A voter that lags behind refuses at first, and is asked again.
+    """Checks a proposal's form and, if voters may lie, its truth as far as this voter knows.
+
+    A voter that lags behind refuses at first, and is asked again.
 
     Args:
         context: shared state.
@@ -80,7 +82,8 @@ class ProposalCheck:
         known = self._context.decision
         view = self._context.view
         is_other_view = decision.committee != view.committee or decision.members != view.members
-        if decision.liars != known.liars or decision.view_number != view.number + is_other_view:
+        expected_number = view.number + 1 if is_other_view else view.number
+        if decision.liars != known.liars or decision.view_number != expected_number:
             return "it does not follow on the committed view"
         if not decision.is_plausible(context.setup.stages):
             return "it cannot be a decision of this run"
@@ -131,7 +134,12 @@ class ProposalCheck:
             return "it changes members or assignments with a commit"
         if not is_round(context, record):
             return "its record does not have the steps of a round"
-        length = len(record.local_steps.losses) if record.local_steps is not None else int(not decision.finished)
+        if record.local_steps is not None:
+            length = len(record.local_steps.losses)
+        elif decision.finished:  # the closing decision commits no step
+            length = 0
+        else:
+            length = 1
         if record.step != known.step or decision.step != known.step + length or decision.resumed_from:
             return "its record is about another step"
         if decision.finished:
@@ -148,7 +156,7 @@ class ProposalCheck:
         return ""
 
     def _carried_error(self, decision: Decision) -> str:
-        """A change of view keeps what replicas that are behind need, and only joiners become spares."""
+        """Check that a change of view keeps the `CARRIED` fields, and makes no spare of a participant unasked."""
         known = self._context.decision
         waiting = self._admission_queue
         if any(getattr(decision, name) != getattr(known, name) for name in CARRIED) or decision.receipts:
@@ -168,9 +176,10 @@ class ProposalCheck:
             founders = {replace(member, generation=0) for member in decision.members}
             if context.view.committee and not founders.issubset(context.view.members):
                 return "it has other members than the run has begun with"
-            for member in context.view.members if context.view.committee else ():  # most of them are not asked
-                if member not in founders and member.peer_id in context.peers.reachable:
-                    return f"{member.name} would be left out, and can be reached"
+            if context.view.committee:  # most members are not asked for their vote
+                for member in context.view.members:
+                    if member not in founders and member.peer_id in context.peers.reachable:
+                        return f"{member.name} would be left out, and can be reached"
             return "" if after.get(context.me.peer_id) == context.me else "it has another entry for this participant"
         for member in context.view.members:
             if (

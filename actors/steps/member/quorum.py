@@ -1,4 +1,9 @@
-"""Whether a quorum can be reached, and removal of permanently lost voters by the run's owner."""
+"""Reports when no quorum can be reached, and lets the run's owner remove voters that are lost for good.
+
+Without a quorum nothing can be decided, not even a smaller view. So the owner, or the driver, signs a `RemoveVoters`.
+Each voter follows it only if it can itself reach neither a quorum nor those voters. The remaining voters then form the
+quorum, and decide a view without the lost ones.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +28,18 @@ class Quorum(Part):
         self.why_missing = ""
         """Why no quorum can be reached; empty while one can."""
         self._early_removal: RemoveVoters | None = None
-        """One from a driver, which often hears of a loss a moment before this voter. It holds for this slot."""
+        """A driver's removal that has come before this voter noticed the loss. It is retried within this slot."""
 
     def review(self) -> None:
         """Report when the quorum is lost, for another reason than before, or reached again."""
         context = self._context
-        without = context.why_no_quorum() if context.paxos.is_admitted and not context.has_quorum else ""
-        if without != self.why_missing and context.view.number > 0:
-            self.why_missing = without
-            if without:
+        why = context.why_no_quorum() if context.paxos.is_admitted and not context.has_quorum else ""
+        if why != self.why_missing and context.view.number > 0:
+            self.why_missing = why
+            if why:
                 if not context.paxos.is_voter:  # it may be the last one that knows the newest decision
                     context.paxos.unsaved = True
-                context.notify(QuorumLost(context.me.name, without))
+                context.notify(QuorumLost(context.me.name, why))
             else:
                 context.notify(QuorumRegained(context.me.name))
 
@@ -65,6 +70,7 @@ class Quorum(Part):
         return True
 
     def _why_needless(self, removed: frozenset[str]) -> str:
+        """Return why these voters need not be removed; empty if they must be."""
         context = self._context
         if context.has_quorum:
             return "a quorum can be reached"
@@ -74,7 +80,7 @@ class Quorum(Part):
 
     @property
     def _needs_new_removal(self) -> bool:
-        """A driver's removal for an earlier view may have counted on Ray's head, which a guest does not ask."""
+        """Whether a removal counts only for its own view: a driver's may rely on Ray's head, which guests never ask."""
         return self._context.setup.is_supervised and has_guests(self._context)
 
     def _repeat_later(self) -> None:
@@ -84,13 +90,14 @@ class Quorum(Part):
 
     @on_timer("removal")
     def repeat(self, timer: str, text: str) -> None:
-        """Voters refuse a removal until they have noticed all that it names as lost."""
-        for removal in self._context.proofs.removals if self._context.view.removed else ():
-            self._context.send_voters(removal)
+        """Send the removals again, since voters refuse one until they have noticed all the losses that it names."""
+        if self._context.view.removed:
+            for removal in self._context.proofs.removals:
+                self._context.send_voters(removal)
         self._repeat_later()
 
     def decided(self, change: DecisionChange) -> None:
-        """Voters stay removed until a decision takes them out of the view, or a quorum can be reached with them."""
+        """Keep voters removed until a decision takes them out of the view, or a quorum can be reached with them."""
         context = self._context
         view = self._context.view
         before = change.view_before
@@ -102,7 +109,7 @@ class Quorum(Part):
             context.proofs.removals = ()
 
     def slot_begun(self) -> None:
-        """Another view may have a quorum, or not."""
+        """Review the quorum, since the view may have changed."""
         self.review()
         self._repeat_later()
 
@@ -114,11 +121,12 @@ class Quorum(Part):
             self._early_removal = None
 
     def vote_resumed(self) -> None:
-        """There may be a quorum with it."""
+        """Review the quorum, which a resumed vote may complete."""
         self.review()
 
     def peer_up(self, peer: str) -> None:
         """Send a peer that is back any removal of voters that it may have missed, and review the quorum."""
-        for removal in self._context.proofs.removals if self._context.view.removed else ():
-            self._context.greet(peer, removal)
+        if self._context.view.removed:
+            for removal in self._context.proofs.removals:
+                self._context.greet(peer, removal)
         self.review()

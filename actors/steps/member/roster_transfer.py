@@ -1,6 +1,8 @@
-"""Fetches a roster that no change leads to, in pages, and provides it.
+"""Fetches an unknown roster from peers, page by page, and provides rosters to others.
 
-Newcomers need that, and members that have been away for long.
+A *roster* is the part of a decision with the members and their assignments. In a large run, messages name it only by
+its hash, perhaps with the change from the previous one. Newcomers and members that have been away for long cannot apply
+that change. `ThinMessages` then calls `fetch`, and the message waits here until its roster has arrived.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ MAX_FETCHES = 4
 MAX_WAITING = 64
 
 MAX_SILENT = 8
-"""A fetch is given up when this many of those times have passed without a page."""
+"""A fetch is given up when this many times `PAGE_HEARTBEATS` have passed without a page."""
 
 
 @dataclass
@@ -59,7 +61,7 @@ class RosterTransfer(Part):
         self._allowance = Allowance(context)
 
     def decided(self, change: DecisionChange) -> None:
-        """Others may still have the roster of the decision before."""
+        """Keep the previous decision, whose roster others may still have, and drop stale fetches."""
         self._before = change.before
         self._fetched.clear()
         self._give_up_silent()
@@ -70,22 +72,22 @@ class RosterTransfer(Part):
         proofs = self._context.proofs
         yield self._context.decision
         yield from filter(None, [self._before])
-        yield from (one.decision for kept in (proofs.recent, proofs.view_changes) for one in reversed(kept))
+        yield from (proven.decision for kept in (proofs.recent, proofs.view_changes) for proven in reversed(kept))
 
     def known(self, digest: bytes) -> Roster | None:
         """Return a roster by its digest, if it is here."""
         decisions = chain(self._decisions(), filter(None, [self.proposed]))
-        rosters = chain((one.roster for one in decisions), self._fetched)
-        return next((one for one in rosters if one.digest == digest), None)
+        rosters = chain((decision.roster for decision in decisions), self._fetched)
+        return next((roster for roster in rosters if roster.digest == digest), None)
 
     def before(self, slot: int) -> Roster | None:
         """Return the roster of the newest decision before a slot that is here."""
-        earlier = [one for one in self._decisions() if 0 <= one.slot < slot]
-        return max(earlier, key=lambda one: one.slot).roster if earlier else None
+        earlier = [decision for decision in self._decisions() if 0 <= decision.slot < slot]
+        return max(earlier, key=lambda decision: decision.slot).roster if earlier else None
 
     @on_chunks(ChunkRequest, TransferKind.ROSTER)
     def requested(self, peer: str, message: ChunkRequest) -> None:
-        """A participant lacks a roster."""
+        """Send a page of a roster to a participant that lacks it, within its allowance."""
         if not self._allowance.take(peer, PAGE_BYTES):
             return
         data = next((data for digest, data in self._provided if digest == message.name), b"")
@@ -121,12 +123,12 @@ class RosterTransfer(Part):
         me = self._context.me.peer_id
         if sender != context.leader.peer_id:
             return []
-        others = [one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable]
+        others = [member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable]
         others = [peer for peer in others if peer not in (me, sender)]
         return [next((peer for peer in others if peer > me), others[0])] if others else []
 
     def _give_up_silent(self) -> None:
-        """A fetch that nobody's messages keep going ends, too."""
+        """Give up the fetches that have been overdue for long, since no peer's messages keep them going."""
         context = self._context
         late = context.now - MAX_SILENT * PAGE_HEARTBEATS * context.setup.heartbeat_s
         for key in [key for key, fetch in self._fetches.items() if fetch.download.due < late]:
@@ -145,13 +147,17 @@ class RosterTransfer(Part):
 
     @on_message(ChunkPage)
     def page(self, peer: str, message: ChunkPage) -> None:
-        """A page has arrived, or its sender has none."""
+        """Store a page, or note that its sender has none. Then check the complete roster, or ask for more."""
         for key in [key for key in self._fetches if key[0] == message.name]:
             download = self._fetches[key].download
             download.take(self._context.now, peer, message.chunk, message.data)
-            (self._take if download.complete else self._ask)(key)
+            if download.complete:
+                self._take(key)
+            else:
+                self._ask(key)
 
     def _take(self, key: tuple[bytes, int]) -> None:
+        """Release the waiting messages if a downloaded roster has the right digest, and otherwise download it again."""
         fetch = self._fetches[key]
         try:
             roster = NO_ROSTER.read(fetch.download.data())

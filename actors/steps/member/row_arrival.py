@@ -1,4 +1,7 @@
-"""Lets a step begin when the driver has handed over its rows of a live source."""
+"""Lets a step begin when the driver has handed over its rows of a live source.
+
+A *live source* produces its training samples, the *rows*, while the run goes on.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from actors.steps.shared.step_state import StepContext
 
 
 class RowArrival(Part):
-    """Writes `context.held.row_steps`.
+    """Records in `context.held.row_steps` which steps have their rows, and wakes the parts that wait for them.
 
     The driver gives every participant the same rows. So a leader pauses until it has them itself, and no timeout runs
     while the source works. An origin that gets them a moment later only starts its microbatches then.

@@ -5,7 +5,8 @@
 
 The step under way is given up, but a round of local steps ends with it and is committed first. Without a quorum nothing
 can be committed, so no leader is awaited. As with `Abort`, members follow when more voters say so than may lie, and
-guests have no say. Where members return, the word of the host suffices, also while it waits for a vote.
+*guests*, which have come with a ticket, have no say. With `setup.host_may_stop`, the request of the *host*, which is no
+guest, suffices, also while it waits for a vote.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class RunStop(Part):
         self._commit: int | None = None
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
-        """The slot in which it has."""
+        """The slot in which it has ordered that checkpoint."""
         self._losses_told: dict[str, int] = {}
         """Leaders who have said that a stage is lost -> in which slot."""
         self._whole_at = 0.0
@@ -99,14 +100,14 @@ class RunStop(Part):
         self._spread(Stopping(slot, self._reason, save=self._saved_in == slot >= 0, failed=self._is_failure))
 
     def _spread(self, word: Stopping) -> None:
-        """Tell all, also those that wait for a vote."""
+        """Send a `Stopping` to all reachable peers, also to those that wait for a vote."""
         context = self._context
         for peer in sorted(context.peers.reachable):
             context.send(peer, word)
 
     @on_message(Stopping)
     def stopping(self, peer: str, message: Stopping) -> None:
-        """A user has asked a member to stop the run."""
+        """Follow another member's stop once enough members ask for it, and save the checkpoint if it says so."""
         context = self._context
         if is_guest(context, peer):
             context.ignore("a guest that wants to stop the run")
@@ -116,10 +117,10 @@ class RunStop(Part):
                 context.ignore("a participant without a vote that wants to stop the run")
                 return
             self._saver.peer_up(peer)  # checkpoints are announced only to members
-        if not context.peers.stopping:  # one that too few have followed has ended alone
+        if not context.peers.stopping:  # forget earlier askers that too few have followed: they have ended alone
             since = context.now - context.setup.min_timeout_s
             gone = context.peers.gone
-            self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
+            self._askers = {asker: at for asker, at in self._askers.items() if at >= since and asker not in gone}
         self._askers[peer] = context.now
         self._words[peer] = (replace(message, reason=self._reason), context.now)
         if len(self._askers) <= context.view.tolerated and not context.setup.host_may_stop:
@@ -135,7 +136,7 @@ class RunStop(Part):
 
     @on_message(Halted)
     def halted(self, peer: str, message: Halted) -> None:
-        """The newest commit is the last one."""
+        """Order the checkpoint once the leader commits nothing more. End without one if a stage is lost."""
         context = self._context
         if peer == context.leader.peer_id:
             context.times.halted_in = message.slot
@@ -151,6 +152,7 @@ class RunStop(Part):
             self._order()
 
     def _order(self) -> None:
+        """Tell all to save the present commit, once per slot, and end the run if that checkpoint is settled."""
         context = self._context
         if self._commit is None:
             self._commit = context.step
@@ -162,7 +164,7 @@ class RunStop(Part):
         self.checkpoints_changed()
 
     def _order_in_place_of_leader(self) -> None:
-        """Several may have been asked to stop. Each order begins the checkpoint again, so only the first gives one."""
+        """Order the checkpoint without a quorum. Each order restarts it, so only the asker with the lowest id does."""
         context = self._context
         here = context.view.peers & context.peers.reachable
         if min(context.peers.stopping & here, default="") == context.me.peer_id:
@@ -180,6 +182,7 @@ class RunStop(Part):
         context = self._context
         setup = self._context.setup
         context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
+        # Both the time since the stop began and its limit are in units of the minimum timeout.
         timeouts = (context.now - self._since) / setup.min_timeout_s
         limit = self._saver.limit_s() / setup.min_timeout_s
         if not self._is_asked:  # the others' Abort may be lost
@@ -210,6 +213,7 @@ class RunStop(Part):
         return all(peer in context.peers.reachable and at < since for peer, at in self._askers.items())
 
     def _go_on(self) -> None:
+        """Cancel the stop, and continue the run."""
         context = self._context
         self._since = context.times.round_ends_by = math.inf
         context.peers.stopping = frozenset()
@@ -231,7 +235,7 @@ class RunStop(Part):
         context.fail(self._reason, stopped=not self._is_failure)
 
     def _tell_guests_of_checkpoint(self) -> None:
-        """This member's `Abort` may overtake another member's announcement of the checkpoint."""
+        """Announce the checkpoint to guests, since this member's `Abort` may overtake another member's announcement."""
         for peer in sorted(self._context.peers.reachable):
             if is_guest(self._context, peer):
                 self._saver.peer_up(peer)

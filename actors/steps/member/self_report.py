@@ -1,4 +1,9 @@
-"""What a participant reports of itself: to the leader what it holds, and to all members that it wants a vote."""
+"""What a participant reports of itself: to the leader what it holds, and to all members that it wants a vote.
+
+A member's `MemberReport` says which commit its shards hold, which microbatches it has counted, and whom it cannot
+reach. It is sent whenever the leader may be wrong about that. A joiner instead asks first for a stage and then for a
+vote, once per heartbeat, until a decision admits it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ every other."""
 
 
 def packed_report(context: StepContext, report: MemberReport) -> MemberReport:
-    """Pack the steps of a long round whose losses a plan has named. A leader needs single losses only of the others."""
+    """Shorten the report of a long round: drop the single losses of the steps whose loss a plan has already named."""
     if not (context.plan.losses and context.packs_work((COUNTED * len(report.counted)).weight)):
         return report
     losses = context.plan.losses[: context.setup.rounds.length(context.step)]
@@ -102,7 +107,7 @@ class SelfReport(Part):
         return tuple(sorted(context.view.peers - context.peers.reachable))
 
     def peer_up(self, peer: str) -> None:
-        """The leader may have missed the last report; a member may let this participant in."""
+        """Repeat the report or the request to join, which the peer or the leader may have missed."""
         context = self._context
         asking = context.timeouts.is_running(("join",))
         if asking and context.peers.presumed:
@@ -141,12 +146,12 @@ class SelfReport(Part):
             self.send()
 
     def parameters_hashed(self) -> None:
-        """A joiner gets a vote only with it."""
+        """Ask for a vote again as a joiner, now with the parameters' hash that admission needs."""
         if self._context.ready and not self._context.paxos.is_admitted:
             self.send()
 
     def corpus_changed(self) -> None:
-        """The leader chooses the origins by it."""
+        """Report whether the corpus can be read, since the leader chooses the origins by that."""
         self.send()
 
     def parameters_missing(self) -> None:
@@ -164,7 +169,7 @@ class SelfReport(Part):
 
     @on_timer("join")
     def ask_again(self, timer: str, text: str) -> None:
-        """No vote was given yet."""
+        """Repeat the request, since no vote was given yet."""
         self.request_admission()
 
     def request_admission(self) -> None:
@@ -180,19 +185,19 @@ class SelfReport(Part):
         context = self._context
         view = self._context.view
         me = self._context.me
-        here = context.peers.reachable - {me.peer_id}
-        if not view.committee and len(here) < context.setup.max_links:
-            return sorted(here)
+        reachable = context.peers.reachable - {me.peer_id}
+        if not view.committee and len(reachable) < context.setup.max_links:
+            return sorted(reachable)
         self._requests += 1
-        voters = [voter.peer_id for voter in view.voting if voter.peer_id in here]
-        replicas = [one.peer_id for one in view.replicas(me.stage) if one.peer_id in here]
-        others = [] if context.has_quorum else sorted(here)
+        voters = [voter.peer_id for voter in view.voting if voter.peer_id in reachable]
+        replicas = [replica.peer_id for replica in view.replicas(me.stage) if replica.peer_id in reachable]
+        others = [] if context.has_quorum else sorted(reachable)
         asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
         return sorted({*voters}.union(*asked, context.custody.history_keepers(replicas)))
 
     @on_message(StoreAccess)
     def store_access(self, peer: str, message: StoreAccess) -> None:
-        """A participant says whether it can use the store."""
+        """Record whether a participant can use the checkpoint store."""
         if self._context.peers.stores.get(peer) != message.has_store:
             self._context.peers.stores[peer] = message.has_store
             self._context.everyone.stores_changed()
@@ -213,15 +218,19 @@ class SelfReport(Part):
 
     @property
     def needed(self) -> bool:
-        """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
-        not. One whose node goes only has to save them."""
+        """Whether this participant must not leave, voter or not, because it holds a stage that no other member serves.
+
+        If its node is about to go, it only has to save the parameters.
+        """
         context = self._context
         if not context.absence.keeps_last_replica:
             return False
         overdue = context.process.overdue
         if overdue is not None and (is_step_saved(context) or overdue.saved_commit == context.step):
             return False
-        return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
+        return context.held.commit >= 0 and not [
+            replica for replica in context.view.replicas(context.me.stage) if replica != context.me
+        ]
 
     @on_message(RequestDenied)
     def denied(self, peer: str, message: RequestDenied) -> None:

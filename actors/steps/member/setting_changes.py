@@ -1,4 +1,9 @@
-"""Takes the owner's orders to change settings, and brings the decided changes to the shards."""
+"""Takes the owner's orders to change settings, and brings the decided changes to the shards.
+
+An order, such as a new learning rate, takes effect only through a decision, so that all stages apply it at the same
+step. Decisions also carry the changes by which the run itself skips samples, after a loss spike or a value that is not
+finite.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from sharding.plan.steering import GO_BACK, described
 
 
 class SettingChanges(Part):
-    """Writes `context.change_order`, from which a leader proposes a change, and `context.losses`.
+    """Keeps the pending order in `context.change_order` for a leader to propose, and the losses in `context.losses`.
 
     `DecisionLog` has replaced `context.setup` before any part hears of a decision.
     """
@@ -28,7 +33,10 @@ class SettingChanges(Part):
 
     @on_message(ChangeSettings)
     def ordered(self, peer: str, message: ChangeSettings) -> None:
-        """The owner's participant passes the order on to all who may lead. In a club, each member does."""
+        """Keep a valid order for the leader. Unless it proves itself, wait until a quorum of voters has passed it on.
+
+        The owner's participant passes an order on to all who may lead. In a club, each member does.
+        """
         context = self._context
         if not is_valid(context, message.order):
             context.ignore("a change of settings that is not the owner's, or not the next one")
@@ -48,8 +56,10 @@ class SettingChanges(Part):
         context = self._context
         decision = change.decision
         if context.setup.train.max_spike_rollbacks and not decision.losses:
-            for known in filter(None, (change.before.record, decision.record)):  # a process may begin with the first
-                remember(context, context.losses, known)
+            for known_record in filter(
+                None, (change.before.record, decision.record)
+            ):  # a process may begin with the first
+                remember(context, context.losses, known_record)
             context.losses.forget_from(decision.step)
         record = decision.record
         if record is not None and record != change.before.record and (spike := spike_in(context, record)):
@@ -59,15 +69,17 @@ class SettingChanges(Part):
         if decision.changes == change.before.changes or (steering := context.setup.steering) is None:
             return
         context.out.append(Steer(decision.changes))
-        for one in decision.changes[len(change.before.changes) :]:
-            if one.is_not_finite:
-                context.notify(SamplesSkipped(one.sample, one.skipped))
-            elif not one.signature:
-                context.notify(SpikeSkipped(one.step, one.skipped))
-            elif GO_BACK not in one.values or one.skipped:  # the rollback has its own event
-                context.notify(SettingsSteered(one.step, described(steering.resolved(one)), steering.total_steps))
+        for new_change in decision.changes[len(change.before.changes) :]:
+            if new_change.is_not_finite:
+                context.notify(SamplesSkipped(new_change.sample, new_change.skipped))
+            elif not new_change.signature:
+                context.notify(SpikeSkipped(new_change.step, new_change.skipped))
+            elif GO_BACK not in new_change.values or new_change.skipped:  # the rollback has its own event
+                context.notify(
+                    SettingsSteered(new_change.step, described(steering.resolved(new_change)), steering.total_steps)
+                )
 
     def shards_built(self) -> None:
-        """New shards know only the config."""
+        """Give new shards all decided changes, since they know only the config."""
         if changes := self._context.decision.changes:
             self._context.out.append(Steer(changes))

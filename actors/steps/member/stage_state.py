@@ -63,7 +63,7 @@ class StageState(Part):
 
     @on_event(events.ShardsReady)
     def shards_ready(self, event: events.ShardsReady) -> None:
-        """The shards are built. Unless the run resumes, initial values make them hold commit 0."""
+        """Record that the shards are built. Unless the run resumes, their initial values are commit 0."""
         context = self._context
         context.held.built = True
         context.held.data_ok = event.data_ok
@@ -104,7 +104,7 @@ class StageState(Part):
 
     @on_event(events.ShardsLost)
     def lost(self, event: events.ShardsLost) -> None:
-        """The shards are gone, which the leader has to know. Votes are not affected."""
+        """Forget what the lost shards held, and tell the leader. Votes are not affected."""
         self._lose(event.reason, planned=event.reason == self._rollback_reason, after_error=event.after_error)
         self._self_report.send()
 
@@ -122,11 +122,12 @@ class StageState(Part):
 
     @on_timer("shard", "export", "apply", "hash", "load", "fetch")
     def overdue(self, timer: str, *rest: object) -> None:
-        """The shards do not answer: build new ones, unless no other replica holds what the step needs."""
+        """Rebuild shards that have missed a deadline, unless no other replica holds what the step needs."""
         context = self._context
         text = str(rest[-1])
         extended = f"the shards of {context.me.name} did not answer in the time that a CPU gets"
         extra_s = context.custody.extra_compute_s(context.me.peer_id)
+        # Extend the deadline only once: the timer's text shows whether that has happened.
         if timer != "fetch" and text != extended and extra_s:
             context.timeouts.after(context.now, (timer, *rest[:-1]), extra_s, extended)
             return
@@ -145,7 +146,9 @@ class StageState(Part):
         own_commit = context.held.commit if context.held.applying is None else context.held.applying.commit
         others = set(context.plan.workers) | set(context.decision.holders)
         replicas = [
-            m.peer_id for m in context.view.replicas(context.me.stage) if m.peer_id in others & context.peers.reachable
+            replica.peer_id
+            for replica in context.view.replicas(context.me.stage)
+            if replica.peer_id in others & context.peers.reachable
         ]
         if context.custody.is_trusted_source(context.me.peer_id):
             replicas = [peer for peer in replicas if context.custody.is_trusted_source(peer)]
@@ -185,7 +188,7 @@ class StageState(Part):
             self._replace_shards(f"commit {newest}" if newest >= 0 else "a state that is not whole")
 
     def _can_load_start(self) -> bool:
-        """Shards that were built for a later commit of a full fine-tuning do not know the pretrained weights."""
+        """Whether the shards can return to commit 0. Those built for a later commit lack the pretrained weights."""
         context = self._context
         has_other_source = context.setup.resumed_timeline >= 0 or 0 in context.rollback_candidates
         return context.held.initial or has_other_source
@@ -233,7 +236,7 @@ class StageState(Part):
 
     @on_event(events.Applied)
     def applied(self, event: events.Applied) -> None:
-        """An update is in the shards: the decided one, or an earlier one that was fetched from a replica."""
+        """Record an update that the shards have applied: the decided one, or an earlier one fetched from a replica."""
         context = self._context
         applying = self._context.held.applying
         if applying is not None and applying.commit == event.step + applying.length:
@@ -273,7 +276,7 @@ class StageState(Part):
 
     @on_message(StateMismatch)
     def mismatch(self, peer: str, message: StateMismatch) -> None:
-        """A replica holds other parameters of the same commit: fetch its parameters if it is right.
+        """Fetch the parameters again if a peer that holds other ones for the same commit is to be believed.
 
         If voters may lie, more of them than that have to say so, each as the leader of a slot: a single one could make
         all replicas of a stage drop their parameters. A joiner asks the same of the replicas of its stage.
@@ -286,9 +289,8 @@ class StageState(Part):
         elif context.view.tolerated and not context.paxos.is_admitted:
             replicas = {member.peer_id for member in context.view.replicas(context.me.stage)} - {context.me.peer_id}
             self._doubted_by |= {peer} & replicas
-            if peer not in replicas or len(self._doubted_by & replicas) < min(
-                len(replicas), context.view.tolerated + 1
-            ):
+            needed = min(len(replicas), context.view.tolerated + 1)
+            if peer not in replicas or len(self._doubted_by & replicas) < needed:
                 return
         if self._fetcher.state_mismatch(peer, message):
             self._doubted_by.clear()

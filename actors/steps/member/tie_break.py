@@ -49,7 +49,7 @@ class TieBreak(Part):
         self._has_asked = False
 
     def accepted(self, decided: Decided, voters: Collection[str]) -> None:
-        """These voters, which are at least a quorum, have accepted a proposal. Call it again with each further vote."""
+        """Announce what a quorum has accepted, or store it at the head first. Call it again with each further vote."""
         context = self._context
         missing = context.view.peers.difference(voters)
         # View 0 needs all its voters, and has no removals.
@@ -65,7 +65,7 @@ class TieBreak(Part):
 
     @on_timer("last votes")
     def votes_overdue(self, timer: str, text: str) -> None:
-        """A voter is slow, or lost without anybody knowing yet."""
+        """Ask the head, since a voter is slow, or lost without anybody knowing yet."""
         self._ask_head()
 
     def _ask_head(self) -> None:
@@ -75,13 +75,13 @@ class TieBreak(Part):
 
     @on_event(DecisionStored)
     def stored(self, event: DecisionStored) -> None:
-        """The head has answered. The last votes, or another leader, may have decided the slot meanwhile."""
+        """Announce what the head has stored, unless the last votes or another leader have decided the slot."""
         for proven in event.decisions:
             if proven.decision.slot > self._context.decision.slot:
                 self._announce(Decided(proven.decision, proven.proof))
 
     def decided(self, change: DecisionChange) -> None:
-        """The next slot begins."""
+        """Forget the proposal of the decided slot."""
         self._accepted = None
         self._has_asked = False
         self._context.timeouts.cancel(("last votes",))
