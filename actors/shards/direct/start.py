@@ -1,4 +1,4 @@
-"""Gives a shard's process its direct links. The first step comes before the engine is built, and the second after."""
+"""Sets up the direct links of a shard's process: `prepare_backends` before the engine is built, `start_links` after."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Jobs on their way into this participant's shards, in the order of the run's schedule."""
+"""Jobs on their way into this participant's shards, in the order of the run's schedule.
+
+`StageWorker` adds a job for each pass whose input has arrived. The shards get at most `MAX_RUNNING` jobs at a time, so
+that a more urgent job can still overtake the waiting ones. With the zero-bubble schedule, the weight gradients of a
+microbatch are a job of their own, and its activations stay *stashed* until that job runs.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +77,10 @@ class ShardQueue:
         """Remove and return the next job. Weight gradients go last, but before they take more memory than the
         activations of all microbatches that may be in flight."""
         full = len(self._stashed) >= self._context.setup.max_in_flight
+        # With a full stash, a weight job goes before any pass but a backward one.
         if self._waiting and not (self._weights and full and self._waiting[0][2].kind is not JobKind.BACKWARD):
             return heapq.heappop(self._waiting)[2]
+        # A weight job runs if it goes before the waiting passes, or if the shards would be idle.
         if self._weights and (self._waiting or not self._running):
             return self._weights.popleft()
         return None
@@ -108,7 +115,7 @@ class ShardQueue:
             self._give(self._weights.popleft())
 
     def end(self, number: int) -> bool:
-        """A job has ended; return False if it was not running."""
+        """Note that a job has ended; return False if it was not running."""
         if number not in self._running:
             return False
         self._running.remove(number)
@@ -116,7 +123,7 @@ class ShardQueue:
         return True
 
     def end_all(self) -> None:
-        """The shards are gone, with their jobs."""
+        """End all running jobs, since the shards are gone."""
         for number in sorted(self._running):
             self.end(number)
 
@@ -126,7 +133,7 @@ class ShardQueue:
         heapq.heapify(self._waiting)
 
     def unstash(self, step: int, index: int) -> None:
-        """A microbatch was dropped, so it no longer counts among those in flight."""
+        """Stop counting a dropped microbatch among those whose activations the shards keep."""
         self._stashed.discard((step, index))
 
     def discard(self) -> None:

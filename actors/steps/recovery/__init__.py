@@ -5,9 +5,10 @@
 - Changes of view: `view_change.py` admits, moves and removes members. `lost_stage.py` waits for a stage that has no
   member left, and `rollback.py` then returns to an earlier commit.
 
-A contributor asks its stage's holders and some other contributors, and takes only chunks with the hashes that a founder
-has offered. Holders keep the newest two to eight averages, so a member that has missed only those does not need the
-whole state.
+In an open run, *founders* are the trusted members, and *contributors* the others. A *holder* is a founder that keeps a
+stage's state. A contributor asks its stage's holders and some other contributors, and takes only chunks with the hashes
+that a founder has offered. Holders keep the newest two to eight averages, so a member that has missed only those does
+not need the whole state.
 
 If the parameters of replicas differ and there is no majority, the run returns to earlier snapshots, since replaying
 would need every average since then. If that does not help, `train.on_stage_lost` decides, or one replica is believed,

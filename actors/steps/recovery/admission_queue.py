@@ -1,4 +1,9 @@
-"""Requests to join the run, to get a stage, and to leave."""
+"""Collects the requests to get a stage, to join the run, and to leave it.
+
+A newcomer first asks for a stage (`StageRequest`), fetches that stage's state, and then asks for a vote
+(`AdmissionRequest`). Requests only wait here: the leader grants them with a change of view (`view_change.py`). A
+*generation* numbers the processes of one participant, so that a restarted one is not taken for its predecessor.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ class StageDenial(Enum):
 
 
 class AdmissionQueue:
-    """Every member collects requests, so that the next leader knows them."""
+    """The open requests. Every member collects them, so that the next leader knows them, too."""
 
     def __init__(self, context: StepContext) -> None:
         self._context = context
@@ -59,15 +64,18 @@ class AdmissionQueue:
         """The peers that a club has removed. Nobody waits for them."""
 
     def note_commit(self, peer: str, report: MemberReport) -> None:
-        """Remember what a lab has, also if no decision shows it."""
+        """Remember the newest commit that a peer has in memory or on disk, in a run that waits for members' disks."""
         if self._context.setup.awaits_disks and peer in self._context.decision.assignments:
             self.reported_commits[peer] = max((report.commit, *report.snapshots))
 
     def newest_generation(self, peer: str) -> int:
         """Return the newest generation of a peer that has asked to join or for a stage; -1 if it has not."""
         join = self.joiners.get(peer)
-        enlist = self.stage_requests.get(peer)
-        return max(join.report.generation if join is not None else -1, enlist.generation if enlist is not None else -1)
+        stage_request = self.stage_requests.get(peer)
+        return max(
+            join.report.generation if join is not None else -1,
+            stage_request.generation if stage_request is not None else -1,
+        )
 
     def receive(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> bool:
         """Add a request; returns whether it is valid. A sender with another run config is refused."""
@@ -108,7 +116,7 @@ class AdmissionQueue:
         return is_step_saved(self._context) or self.urgent[peer].saved_commit == self._context.step
 
     def _is_void(self, peer: str) -> bool:
-        """Whether a door has made a participant's ticket for an earlier start, also if the run is closed since."""
+        """Whether an admission server has issued a peer's ticket for an earlier start, even in a run now closed."""
         context = self._context
         machine = MachineName.parse(context.peers.names.get(peer, "")) if peer in context.peers.tickets else None
         return machine is not None and not context.trust.honours_admission(machine.timeline)
@@ -139,10 +147,10 @@ class AdmissionQueue:
     def begin_slot(self) -> None:
         """Remove requests that the last decision has granted."""
         self.joiners = {peer: join for peer, join in self.joiners.items() if not self._is_in(peer, join)}
-        self.attested = {peer: what for peer, what in self.attested.items() if peer in self.joiners}
+        self.attested = {peer: attestation for peer, attestation in self.attested.items() if peer in self.joiners}
         assigned = self._context.decision.assignments
         view = self._context.view
-        self.stage_requests = {peer: one for peer, one in self.stage_requests.items() if peer not in assigned}
+        self.stage_requests = {peer: request for peer, request in self.stage_requests.items() if peer not in assigned}
         self._asked_at = {peer: at for peer, at in self._asked_at.items() if peer in self.stage_requests}
         self.leaving = {
             peer: generation for peer, generation in self.leaving.items() if view.is_admitted(peer, generation)

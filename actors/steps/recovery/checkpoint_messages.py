@@ -1,4 +1,4 @@
-"""Progress of a checkpoint of the run."""
+"""The messages with which members write a checkpoint together, or stop the run with one; see `checkpoint_saver.py`."""
 
 from __future__ import annotations
 

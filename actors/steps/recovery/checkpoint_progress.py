@@ -1,4 +1,8 @@
-"""What a participant knows of a checkpoint that is being written."""
+"""What a participant knows of a checkpoint that is being written.
+
+A checkpoint's *holders* are the members that had its commit when it became due. Each writes one *part* of its stage,
+and gets a *receipt* for it. The receipts of all parts finalize the stage, and those of all stages go into the manifest.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ class CheckpointProgress:
     waiting: set[int] = field(default_factory=set)
     """The parts in `asked` that begin only when the shards have written their part of an earlier checkpoint."""
     mine: dict[int, bytes] = field(default_factory=dict)
-    """Parts that they have written -> receipt."""
+    """Parts that this participant's shards have written -> receipt."""
     parts: dict[int, bytes] = field(default_factory=dict)
     """Written parts of this stage -> receipt, regardless of the writer."""
     stages: dict[int, bytes] = field(default_factory=dict)

@@ -110,9 +110,10 @@ class CheckpointSaver(Part):
     # Beginning and ending
 
     def decided(self, change: DecisionChange) -> None:
-        """A checkpoint may be due. The decision determines the writers, regardless of later changes."""
+        """Make a checkpoint due if the new commit gets one. The decision fixes the writers, whatever changes later."""
         saved = self._context.saved
         voters_may_lie = self._context.view.tolerated
+        # A leader that may lie could name a checkpoint that does not exist.
         places = (saved.newest_checkpoint, NO_CHECKPOINT if voters_may_lie else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
         self._note_lost_writers()
@@ -173,7 +174,11 @@ class CheckpointSaver(Part):
         self._schedule.report(max(places)[1] if places else None, length, is_owed=is_owed)
 
     def _note_lost_writers(self) -> None:
-        """Only on a Ray cluster. A club's writers come back, and a liar could make a run save at every step."""
+        """Mark a checkpoint that has lost a writer as broken, so that the next commit gets one instead.
+
+        This applies only on a Ray cluster or with the store on the nodes' disks. A club's writers come back, and a liar
+        could make a run save at every step.
+        """
         context = self._context
         if context.view.tolerated or not (context.setup.is_supervised or context.setup.checkpoint.is_on_nodes):
             return
@@ -212,7 +217,7 @@ class CheckpointSaver(Part):
 
     @property
     def _is_being_copied(self) -> bool:
-        """Whether a checkpoint only waits for its keepers, and has not taken too long for that."""
+        """Whether a checkpoint only waits for its copies on other nodes' disks, and has not waited too long."""
         context = self._context
         save = self._now
         if save is None or not context.setup.checkpoint.keepers or self._is_over(save):
@@ -238,6 +243,7 @@ class CheckpointSaver(Part):
             context.notify(CheckpointNotWritten(context.step, why))
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
+            # The stages that holders keep are saved without the inner optimizer's moments.
             is_held = context.custody.spares_disks and context.setup.layout.holders_of(context.me.stage)
             self._due.moments = not is_held
 
@@ -289,7 +295,7 @@ class CheckpointSaver(Part):
 
     @on_message(SaveOrdered)
     def ordered(self, peer: str, message: SaveOrdered) -> None:
-        """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
+        """Begin the ordered checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
         context = self._context
         is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
         setup = context.setup
@@ -317,7 +323,7 @@ class CheckpointSaver(Part):
         context.everyone.checkpoints_changed()
 
     def slot_begun(self) -> None:
-        """If a due commit will not be in the shards, others write this participant's part."""
+        """Leave this participant's part to others if the commit that is due will not be in the shards."""
         context = self._context
         if self._due is not None and context.held.applying is None and not context.ready:
             self._due.is_interrupted = True  # it was away, and may have missed that the checkpoint has failed
@@ -400,8 +406,8 @@ class CheckpointSaver(Part):
     def _is_uploading(self, save: CheckpointProgress) -> bool:
         """Whether the writers are merely slow. A second upload of a part would then slow all of them down.
 
-        Large parts get the time of a thin link. The writers of a lab share theirs, so they also wait while their own
-        part is under way, and for as long again as the newest part has taken.
+        Large parts get the time that a slow uplink needs. The writers of a lab share theirs, so they also wait while
+        their own part is under way, and for as long again as the newest part has taken.
         """
         context = self._context
         setup = context.setup
@@ -414,7 +420,7 @@ class CheckpointSaver(Part):
         return is_writing or context.now - save.began < max(least_s, 2 * (save.advanced_at - save.began))
 
     def shards_lost(self) -> None:
-        """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
+        """Tell the other holders that this participant cannot write its part. If the commit returns, write it then."""
         context = self._context
         lost = self._due or self._now
         me = self._context.me.peer_id
@@ -491,7 +497,7 @@ class CheckpointSaver(Part):
 
     @on_event(events.PartSaved)
     def part_saved(self, event: events.PartSaved) -> None:
-        """The shards have written a part."""
+        """Report a part that the shards have written, and begin any that has waited for it."""
         self._parts.saved(self._progress_of((event.timeline, event.commit)), event)
         self._parts.write_waiting(self._now)
 
@@ -504,19 +510,19 @@ class CheckpointSaver(Part):
 
     @on_event(events.StageFinalized)
     def stage_sealed(self, event: events.StageFinalized) -> None:
-        """This stage is complete in the store."""
+        """Tell all members that this stage is complete in the store."""
         if save := self._progress_of((event.timeline, event.commit)):
             save.sealing = False
             self._context.send_members(StageComplete(*save.place, save.stage, event.receipt))
 
     @on_event(events.CheckpointCommitted)
     def committed(self, event: events.CheckpointCommitted) -> None:
-        """The manifest is in the store."""
+        """Announce the checkpoint to all members, now that its manifest is in the store."""
         self._context.send_members(CheckpointAnnounced(event.timeline, event.commit, manifest=event.manifest))
 
     @on_event(events.SaveFailed)
     def failed(self, event: events.SaveFailed) -> None:
-        """A write to the store has failed. Another holder tries, if there is one; else the checkpoint fails."""
+        """Report a failed write to the store. Another holder tries, if there is one; else the checkpoint fails."""
         context = self._context
         save = self._now
         place = (event.timeline, event.commit)
@@ -543,7 +549,7 @@ class CheckpointSaver(Part):
 
     @on_message(PartWritten, StageComplete, CheckpointAnnounced)
     def receive(self, peer: str, message: PartWritten | StageComplete | CheckpointAnnounced) -> None:
-        """Another participant reports progress."""
+        """Record another participant's progress. Keep it for later if its checkpoint has not begun here yet."""
         if isinstance(message, CheckpointAnnounced):
             self._stored(peer, message)
             return
@@ -561,7 +567,7 @@ class CheckpointSaver(Part):
         self._advance(save or current)
 
     def _saved(self, save: CheckpointProgress, peer: str, message: PartWritten) -> None:
-        """A replica of this stage has written a part, or a holder has lost the commit."""
+        """Record a part that a replica has written, or take over from a holder that has lost the commit."""
         if not message.receipt:
             save.unable.add(peer)
             self._parts.take_over(self._now)
@@ -578,7 +584,7 @@ class CheckpointSaver(Part):
                 self._await("stages")
 
     def _stored(self, peer: str, message: CheckpointAnnounced) -> None:
-        """A checkpoint exists, or a participant cannot write its part. If voters may lie, the store is asked."""
+        """Handle the news that a checkpoint exists or has failed at a peer. If voters may lie, the store is asked."""
         context = self._context
         place = (message.timeline, message.commit)
         if message.failure and context.may_exist(place):

@@ -1,7 +1,7 @@
-"""Which commits get a checkpoint.
+"""Decides which commits get a checkpoint, in the same way at all writers.
 
-A decision may postpone one for its cost; see `save_costs.py`. One that is due while an earlier one is still being
-written is skipped:
+A decision may postpone a checkpoint for its cost; see `save_costs.py`. A checkpoint that is due while an earlier one is
+still being written is skipped:
 
     a writer is busy ─> StillSaving (to the leader, before its ReadyToCommit) ─> StillSaving (to all, before the vote)
 
@@ -30,9 +30,9 @@ class CheckpointSchedule:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._word: StillSaving | None = None
-        """The newest one that the leader has passed on."""
+        """The newest report of a busy writer that the leader has passed on."""
         self._owed: SaveOwed | None = None
-        """The newest one that the leader has passed on."""
+        """The newest request for an extra checkpoint that the leader has passed on."""
         self._skipped: SaveSkipped | None = None
         """The checkpoint of the newest commit, if it is skipped unless its validation loss is the best."""
         self._owes_one = False
@@ -56,7 +56,7 @@ class CheckpointSchedule:
             context.send(context.leader.peer_id, StillSaving(context.timeline, commit, saving))
 
     def receive_owed(self, peer: str, message: SaveOwed) -> None:
-        """Do as `receive` does."""
+        """Keep a `SaveOwed` from the leader. As the leader, keep a new one from a member and pass it on to all."""
         context = self._context
         leader = context.leader.peer_id
         if context.me.peer_id != leader:
@@ -67,7 +67,7 @@ class CheckpointSchedule:
             context.send_members(message)
 
     def receive(self, peer: str, message: StillSaving) -> None:
-        """Take the leader's word. As the leader, pass the first report of a step on to all."""
+        """Keep a `StillSaving` from the leader. As the leader, pass the first report of a step on to all."""
         context = self._context
         leader = context.leader.peer_id
         if context.me.peer_id != leader:
@@ -108,15 +108,15 @@ class CheckpointSchedule:
         return False
 
     def _measure(self, length: int, *, has_validated: bool) -> None:
-        """Count a committed round towards the costs of saves. The leader says when they make a kind of save rare."""
+        """Count a committed round towards the costs of saves. The leader tells the user when they make saves rare."""
         context = self._context
         costs = context.saved.costs
         kinds = {SNAPSHOT_INTERVAL: costs.snapshots, CHECKPOINT_INTERVAL: costs.checkpoints}
-        before_s = {key: cost.seconds or 0.0 for key, cost in kinds.items()}
+        previous_cost_s = {key: cost.seconds or 0.0 for key, cost in kinds.items()}
         costs.committed(context.now, max(1, length), has_validated=has_validated)
         for key, cost in kinds.items():
             gap_s = cost.gap_s(context.setup)
-            is_news = cost.seconds is not None and cost.seconds > 2 * before_s[key] and gap_s > FIRST_SAVE_S
+            is_news = cost.seconds is not None and cost.seconds > 2 * previous_cost_s[key] and gap_s > FIRST_SAVE_S
             if is_news and context.me.peer_id == context.leader.peer_id and follows_cost(context.setup, key):
                 kind = "snapshot" if key == SNAPSHOT_INTERVAL else "checkpoint"
                 context.notify(SavesSpaced(kind, key, cost.seconds or 0.0, round(gap_s / 60)))
@@ -143,6 +143,7 @@ class CheckpointSchedule:
         return (word.timeline, word.commit) == (self._context.timeline, commit)
 
     def _is_due(self, commit: int, length: int, *, is_postponed: bool = False) -> bool:
+        """Whether a round of `length` steps that ends at `commit` calls for a checkpoint."""
         context = self._context
         # A leader that knew of no store has let its round pass the commit that was due.
         if is_due(context.setup.checkpoint_interval, commit - length + 1, length) and not is_postponed:

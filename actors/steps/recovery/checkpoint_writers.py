@@ -1,4 +1,9 @@
-"""Which holders of a commit can write its checkpoint, and whose turn it is to complete it."""
+"""Which holders of a commit can write its checkpoint, and whose turn it is to complete it.
+
+The *holders* are the members that had the commit when the checkpoint became due. Each writes a part, and one of them
+finalizes each stage and the manifest. In a large mesh only the first few able holders, the *collectors*, hear of the
+written parts and take turns at that. The argument `now` is the checkpoint under way.
+"""
 
 from __future__ import annotations
 
@@ -77,10 +82,14 @@ class CheckpointWriters:
         return bool(able) and able[now.turn % len(able)] == self._context.me.peer_id
 
     def doubts_failure(self, peer: str, commit: int) -> bool:
-        """If voters may lie, a checkpoint has failed only when all writers of a stage say so."""
+        """Whether to doubt a reported failure. If voters may lie, all writers of the stage have to report it."""
         context = self._context
         if not context.view.tolerated or peer == context.me.peer_id:
             return False
-        here = writers(context, (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable))
-        stage = [one for one in here if here[one] == here.get(peer) and has_store(context, one)]
-        return peer not in stage or any(self.failed_at.get(one, -1) < commit for one in stage)
+        stage_of = writers(
+            context, (member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable)
+        )
+        replicas = [
+            writer for writer in stage_of if stage_of[writer] == stage_of.get(peer) and has_store(context, writer)
+        ]
+        return peer not in replicas or any(self.failed_at.get(replica, -1) < commit for replica in replicas)

@@ -1,5 +1,8 @@
 """Fetches a state or an average from several peers at once, in chunks that are checked one by one.
 
+These classes only keep the books, and their callers, such as `StateFetcher`, send the messages. A *provider* is a peer
+that has offered the data, and it *owes* the *outstanding* chunks: those that it was asked for and has not delivered.
+
 Each chunk is requested once, from the provider with the fewest outstanding chunks. If a provider is lost, its
 outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In a run
 with holders, providers that are done are also asked for the last chunks of the others, as in BitTorrent's endgame.
@@ -21,7 +24,7 @@ WINDOW = 4
 
 
 class ChunkRequests:
-    """What is requested, and what is here.
+    """Tracks which chunks of one transfer have arrived, and which provider was asked for each of the others.
 
     Args:
         chunking: how it is cut.
@@ -60,8 +63,10 @@ class ChunkRequests:
         """Return the requests to send, as (provider, chunk). `load` counts the outstanding chunks of each provider, and
         is updated."""
         able = [peer for peer in self.providers if peer in usable]
-        out = []
-        for chunk in range(self._first_missing, self._chunking.count) if able else ():
+        if not able:
+            return []
+        requests = []
+        for chunk in range(self._first_missing, self._chunking.count):
             if chunk in self._here or chunk in self._asked:
                 continue
             provider = min(able, key=lambda peer: load.get(peer, 0))
@@ -69,8 +74,8 @@ class ChunkRequests:
                 break
             load[provider] = load.get(provider, 0) + 1
             self._asked[chunk] = provider
-            out.append((provider, chunk))
-        return out
+            requests.append((provider, chunk))
+        return requests
 
     def ask_again(self, peer: str) -> int | None:
         """Return a chunk that others owe, to request from a provider that has just delivered and has nothing left."""
@@ -86,7 +91,7 @@ class ChunkRequests:
         return chunk
 
     def owed(self, load: dict[str, int]) -> None:
-        """Add the outstanding chunks of each provider."""
+        """Add the number of each provider's outstanding chunks to `load`."""
         for peer in self._asked.values():
             load[peer] = load.get(peer, 0) + 1
 
@@ -99,11 +104,11 @@ class ChunkRequests:
         return self._asked.get(chunk) == peer
 
     def fits(self, chunk: int, values: Float32) -> bool:
-        """Whether a chunk can be these values."""
+        """Whether these values have the dtype and the length of a chunk."""
         return values.dtype == np.float32 and len(values) == self._chunking.elements(chunk)
 
     def add(self, chunk: int) -> None:
-        """A chunk is here, and its hash is right."""
+        """Mark a chunk as arrived, after its hash was found right."""
         self._here.add(chunk)
         while self._first_missing in self._here:
             self._first_missing += 1
@@ -161,7 +166,7 @@ class AverageFetch(ChunkFetch):
         return is_intact
 
     def write(self, chunk: int, values: Chunk) -> bool:
-        """Put such a chunk into `values`, in any thread; return False if its hash is wrong."""
+        """Put a chunk that is missing and fits into `values`, in any thread; return False if its hash is wrong."""
         if digest(values) != self.offer.chunks[chunk]:
             return False
         self._put(chunk, values)
@@ -188,7 +193,7 @@ class RoundedFetch(AverageFetch):
 
 
 class Transfers:
-    """Iterating yields averages first, because replicas provide them for a short time only."""
+    """The state and the averages that are being fetched. Iteration yields averages first, as they expire sooner."""
 
     def __init__(self) -> None:
         self.state: ChunkFetch | None = None
@@ -202,42 +207,44 @@ class Transfers:
 
     def find(self, part: TransferKind, commit: int) -> ChunkFetch | None:
         """Return the transfer of a state or an average; None if it is not being fetched."""
-        return next((one for one in self if (one.offer.part, one.offer.commit) == (part, commit)), None)
+        return next((fetch for fetch in self if (fetch.offer.part, fetch.offer.commit) == (part, commit)), None)
 
     def following(self, commit: int) -> AverageFetch | None:
         """Return the average that leads on from a commit; None if none is being fetched."""
-        return next((one for one in self.averages.values() if 0 <= commit == one.offer.commit - one.offer.length), None)
+        return next(
+            (fetch for fetch in self.averages.values() if 0 <= commit == fetch.offer.commit - fetch.offer.length), None
+        )
 
     def begin_state(self, fetch: ChunkFetch) -> None:
         """Fetch a state instead of an earlier one. Averages that lead to it are not needed."""
         self.state = fetch
-        self.averages = {commit: one for commit, one in self.averages.items() if commit > fetch.offer.commit}
+        self.averages = {commit: average for commit, average in self.averages.items() if commit > fetch.offer.commit}
 
     @property
     def provided(self) -> bool:
-        """Whether any replica provides anything of it."""
-        return any(one.providers for one in self)
+        """Whether any of the transfers has a provider."""
+        return any(fetch.providers for fetch in self)
 
     def without(self, peer: str) -> None:
         """Drop a provider: its outstanding chunks are requested from others."""
-        for one in self:
-            one.without(peer)
+        for fetch in self:
+            fetch.without(peer)
 
     def without_silent_providers(self) -> None:
         """Drop providers with outstanding chunks."""
-        for one in self:
-            for peer in one.outstanding:
-                one.without(peer)
+        for fetch in self:
+            for peer in fetch.outstanding:
+                fetch.without(peer)
 
     def requests(self, reachable: Collection[str]) -> list[tuple[str, ChunkRequest]]:
         """Return the requests to send, each with its provider."""
         load: dict[str, int] = {}
-        for one in self:
-            one.owed(load)
+        for fetch in self:
+            fetch.owed(load)
         return [
-            (provider, ChunkRequest(one.offer.part, one.offer.commit, chunk))
-            for one in self
-            for provider, chunk in one.ask(reachable, load)
+            (provider, ChunkRequest(fetch.offer.part, fetch.offer.commit, chunk))
+            for fetch in self
+            for provider, chunk in fetch.ask(reachable, load)
         ]
 
     def clear(self) -> None:

@@ -1,4 +1,4 @@
-"""States and averages in chunks that are checked one by one."""
+"""Cuts states, averages and frozen weights into chunks, so that each can be fetched and checked by its own hash."""
 
 from __future__ import annotations
 
@@ -51,11 +51,15 @@ class Chunking:
 
     def fits(self, hashes: Sequence[bytes]) -> bool:
         """Whether these can be the hashes of such a vector."""
-        return self.length > 0 and len(hashes) == self.count and all(len(one) == HASH_BYTES for one in hashes)
+        return (
+            self.length > 0
+            and len(hashes) == self.count
+            and all(len(chunk_hash) == HASH_BYTES for chunk_hash in hashes)
+        )
 
 
 def weights_chunking(nbytes: int) -> Chunking:
-    """Return how frozen weights of any type are cut: their bytes count as a vector of float32."""
+    """Return how frozen weights of any dtype are cut: their bytes count as a vector of float32."""
     length = -(-nbytes // 4)
     return Chunking(length, state_chunk_size(length))
 

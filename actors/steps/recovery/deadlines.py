@@ -22,12 +22,12 @@ SAVES_AT_END = 2
 
 def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int], uplinks: Iterable[float] = ()) -> float:
     """Return how long a run waits for its last checkpoint. `uplinks` are the writers' bytes/s, if they are known."""
-    rate = min([LAST_SAVE_BYTES_PER_S, *(UPLINK_FACTOR * max(one, SLOWEST_WRITER) for one in uplinks)])
+    rate = min([LAST_SAVE_BYTES_PER_S, *(UPLINK_FACTOR * max(uplink, SLOWEST_WRITER) for uplink in uplinks)])
     return max(LAST_SAVE_TIMEOUTS * min_timeout_s, max(stage_bytes, default=0) / rate)
 
 
 def longest_stop_s(min_timeout_s: float, stage_bytes: Iterable[int]) -> float:
-    """Return how long participants may save before they stop, for those who cannot see what they are writing."""
+    """Return the longest time that participants may save before they stop, for callers that cannot watch them."""
     return SAVES_AT_END * last_save_s(min_timeout_s, stage_bytes)
 
 

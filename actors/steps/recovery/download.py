@@ -16,7 +16,7 @@ PAGE_BYTES = 32 << 10
 FILE_CHUNK_BYTES = 256 << 10
 """The size of a chunk of a file, which travels in the background."""
 _AHEAD_S = 0.25
-"""A file is requested this far ahead, at the rate at which it has come. That covers any round trip, so a fast line is
+"""A file is requested this far ahead, at the rate at which it has come. That covers any round trip, so a fast link is
 filled. More would keep small files waiting behind it on a slow one."""
 _WIDEST_WINDOW = 64
 
@@ -52,12 +52,13 @@ class Download(ChunkRequests):
 
     def offered(self, peers: Iterable[str]) -> None:
         """Add providers, which are asked after the known ones."""
-        self.providers = list(dict.fromkeys([*self.providers, *(one for one in peers if one not in self._refused)]))
+        self.providers = list(dict.fromkeys([*self.providers, *(peer for peer in peers if peer not in self._refused)]))
 
     def requests(self, now: float) -> list[tuple[str, ChunkRequest]]:
         """Return the requests to send, each with its provider. Without `providers` afterwards, it has failed."""
-        for peer in self.outstanding if now >= self.due else ():
-            self.without(peer)
+        if now >= self.due:
+            for peer in self.outstanding:
+                self.without(peer)
         if not self.outstanding:
             self.due = now + self._patience_s
             if not self.begun:
@@ -68,7 +69,7 @@ class Download(ChunkRequests):
         return [(peer, ChunkRequest(self.part, 0, chunk, self.name)) for peer, chunk in asked]
 
     def _window(self, now: float) -> int:
-        """Pages travel with the control messages, so their window stays small."""
+        """Return how many chunks may be outstanding: more for a fast file, but few for pages, which delay votes."""
         if self.part is not TransferKind.FILE or now <= self.began:
             return WINDOW
         chunks_per_s = len(self._chunks) / (now - self.began)

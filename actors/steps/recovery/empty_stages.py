@@ -1,4 +1,8 @@
-"""Stages that have lost all their members, and who takes them over if the run returns to a checkpoint."""
+"""Stages that have lost all their members, and who takes them over if the run returns to a checkpoint.
+
+`EmptyStages` records when each stage lost its last trusted member. If no newcomer comes for it in time, the leader's
+change of view calls `stand_in`, which picks a replica of another stage to move there.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class EmptyStages(Part):
     too, and does not begin again with each newcomer's slot."""
 
     def decided(self, change: DecisionChange) -> None:
-        """All stages are served again."""
+        """Clear the times of loss after a commit or a rollback, since all stages are served again."""
         times = self._context.times
         if change.next_step or change.rolled_back:
             times.stage_lost_at.clear()
@@ -34,7 +38,7 @@ class EmptyStages(Part):
             times.member_lost_at = {peer: at for peer, at in times.member_lost_at.items() if peer in holders}
 
     def slot_begun(self) -> None:
-        """The view may have a stage without a member."""
+        """Note the time for each stage that the new view leaves without a member."""
         context = self._context
         for stage in filter(self._is_empty, range(context.setup.stages)):
             context.times.stage_lost_at.setdefault(stage, context.now)
@@ -88,19 +92,25 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
         return None
     coming = [peer for peer in pending(context) if context.custody.is_trusted_source(peer)]
     stays = context.peers.reachable.difference(leaving)
-    here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
-    # One that has once moved to another stage is no stand-in, and may not get in before the rollback.
+    staying_by_stage = [
+        [replica.peer_id for replica in view.replicas(stage) if replica.peer_id in stays]
+        for stage in range(setup.stages)
+    ]
+    # Wait for a participant that has already moved to a lost stage. One that has moved to any other stage is no
+    # stand-in, and may not get in before the rollback.
     moved = (peer for peer in coming if len(assigned[peer]) > 1 and has_store(context, peer))
     awaits_stand_in = any(assigned[peer][-1] in lost for peer in moved)
-    if awaits_stand_in or sum(map(len, here)) + len(coming) < setup.stages:
+    if awaits_stand_in or sum(map(len, staying_by_stage)) + len(coming) < setup.stages:
         return None
     sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
-    sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
+    sizes.update(stage for stage, peers in enumerate(staying_by_stage) for peer in peers if has_store(context, peer))
     for stage in sorted(lost, key=sizes.__getitem__):
         if context.now < context.times.stage_lost_at[stage] + context.custody.patience_s(stage, setup.min_timeout_s):
             continue
-        for peers in sorted(here, key=len, reverse=True):
-            for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():
+        for peers in sorted(staying_by_stage, key=len, reverse=True):
+            if len(peers) <= max(sizes[stage], view.tolerated) + 1:
+                continue  # after the move, it would have no more replicas than the lost stage has now, or than may lie
+            for peer in peers:
                 if assigned[peer][-1] != stage and has_store(context, peer) and may_serve(context, peer, stage):
                     return peer, stage
     return None

@@ -1,7 +1,10 @@
-"""Fetching the committed state from replicas: the state of one commit, and the average of each later commit.
+"""Brings a replica that is behind up to date: it fetches the state of one commit, and the average of each later one.
 
-Averages are applied again here, which gives the same bits as applying them in time. Once this participant holds the
-parameters of the step, it can work, or get a vote.
+The replica sends a `StateRequest` to others of its stage, the *providers* (`provider.py`). They answer with *offers*,
+which list the hashes of the chunks, and it requests the chunks from several of them at once. It applies the averages
+again, which gives the same bits as applying them in time. Once it holds the parameters of the step, it can work, or get
+a vote. In an open run, *founders* are the trusted members, *holders* the founders that keep a stage's state, and
+*contributors* the untrusted members.
 """
 
 from __future__ import annotations
@@ -159,7 +162,7 @@ class StateFetcher(Part):
 
     @on_timer("catchup")
     def overdue(self, timer: str, text: str) -> None:
-        """Nothing comes: ask again for all that is missing."""
+        """Drop the providers that have not delivered in time, and ask again for all that is missing."""
         self._asking = False
         self._context.timeouts.cancel(("catchup",))
         self._transfers.without_silent_providers()
@@ -178,7 +181,7 @@ class StateFetcher(Part):
 
     @on_message(StateOffer)
     def offer(self, peer: str, offer: StateOffer) -> None:
-        """A replica provides something that may be needed."""
+        """Begin to fetch an offered state or average if it is needed, or add its sender as a further provider."""
         context = self._context
         chunking = self._chunking(offer)
         abandoned = offer.timeline != context.timeline_of(offer.commit)
@@ -267,7 +270,7 @@ class StateFetcher(Part):
 
     @on_message(StateChunk)
     def chunk(self, peer: str, message: StateChunk, tensors: Tensors) -> None:
-        """A part of a state or an average has arrived."""
+        """Check an arrived chunk: that of an average in memory, and that of a state while it is written to the disk."""
         context = self._context
         values = tensors[0]
         fetch = self._transfers.find(message.part, message.commit)
@@ -307,7 +310,7 @@ class StateFetcher(Part):
 
     @on_event(ChunkStored)
     def stored(self, event: ChunkStored) -> None:
-        """A chunk of a state is on the disk, or has another hash."""
+        """Count a chunk of a state that is now on the disk, or blame its sender if its hash was wrong."""
         fetch = self._transfers.find(TransferKind.STATE, event.commit)
         if fetch is not None and not fetch.misses(event.chunk):
             self._ask_for_last_chunk(event.peer, fetch)
@@ -395,7 +398,7 @@ class StateFetcher(Part):
 
     @on_event(StateLoaded)
     def loaded(self, event: StateLoaded) -> None:
-        """The state is in the shards."""
+        """Check the hash of the state that the shards have loaded, and continue with the averages."""
         self._check_loaded(event.commit, event.parameter_hash)
         self._context.parameters_changed()
 
@@ -433,8 +436,8 @@ class StateFetcher(Part):
         expected_digest = (
             decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
         )
-        first = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
-        is_same_update = (decided.clip_factor, decided.codec_learns, decided.load_signs, first) == (
+        first_step = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
+        is_same_update = (decided.clip_factor, decided.codec_learns, decided.load_signs, first_step) == (
             offer.clip_factor,
             offer.codec_learns,
             offer.load_signs,
@@ -455,7 +458,7 @@ class StateFetcher(Part):
         )
 
     def applied(self, step: int, parameter_hash: str) -> bool:
-        """A fetched average is applied; return False if none was expected."""
+        """Record that the shards have applied a fetched average; return False if none was expected."""
         if self._busy is None:
             return False
         commit = step + self._busy.offer.length
@@ -470,12 +473,11 @@ class StateFetcher(Part):
     def state_mismatch(self, peer: str, message: StateMismatch) -> bool:
         """A replica holds other parameters than this one. Return whether this one has dropped its parameters."""
         context = self._context
-        mine = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
+        is_about_held = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
         to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id
-        to_be_believed &= context.trust.counts_against(peer, context.me.peer_id) and context.custody.is_trusted_source(
-            peer
-        )
-        if not mine or not to_be_believed or self._busy is not None:
+        has_say = context.trust.counts_against(peer, context.me.peer_id)
+        to_be_believed &= has_say and context.custody.is_trusted_source(peer)
+        if not is_about_held or not to_be_believed or self._busy is not None:
             context.ignore("an unfounded mismatch")
             return False
         context.notify(ParametersDiffer(context.me.name, context.held.commit, context.named(peer)))
@@ -514,6 +516,7 @@ class StateFetcher(Part):
         return Chunking(format_.length, chunk_size(format_.length, offer.replicas))
 
     def _format(self, offer: StateOffer) -> AverageFormat:
+        """Return the format of an offered average. Steps that calibrate or score average vectors of other lengths."""
         setup = self._context.setup
         stage = self._context.me.stage
         step = offer.commit - offer.length

@@ -1,4 +1,8 @@
-"""Leaving each assignment in the store, for a run that resumes from a checkpoint before it."""
+"""Records in the checkpoint store which layers each participant has been given.
+
+A participant, or a group of them, may only ever hold a limited share of the model. A run that resumes from an earlier
+checkpoint would forget the assignments made since then, so they are stored apart from the checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class HoldingRecord(Part):
         self._is_due = True
 
     def decided(self, change: DecisionChange) -> None:
-        """Write before any state is provided by this decision."""
+        """Write the record if the assignments or the members have changed, before any state is provided for them."""
         before = change.before
         decision = change.decision
         self._is_due = self._is_due or decision.assignments != before.assignments
@@ -38,7 +42,7 @@ class HoldingRecord(Part):
         self._write()
 
     def stores_changed(self) -> None:
-        """One that was taken for a writer may have no store."""
+        """Write the record, in case a member that was expected to write it has no store."""
         self._write()
 
     def _write(self) -> None:
@@ -48,7 +52,7 @@ class HoldingRecord(Part):
         serves_guests = not setup.trains and setup.resumed_timeline >= 0 and bool(context.decision.tickets)
         if not (self._is_due and (setup.checkpoint_interval or serves_guests) and context.view.number > 0):
             return
-        here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
+        here = (member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable)
         if serves_guests:
             able = (peer for peer in here if context.absence.guests_share_store or not is_guest(context, peer))
         else:

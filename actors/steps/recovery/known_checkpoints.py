@@ -1,4 +1,8 @@
-"""Which checkpoints exist, as a participant learns it from announcements and from listings of the store."""
+"""Which checkpoints exist, as a participant learns it from announcements and from listings of the store.
+
+A checkpoint is named by its *place*, (timeline, commit). A *sealed* checkpoint is encrypted, and counts only together
+with the hash of its manifest.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,7 @@ class KnownCheckpoints:
         A sealed one counts only with the manifest that a decision or a member has named.
         """
         context = self._context
-        found = event.found
+        places = event.found
         if context.setup.checkpoint.is_sealed:
             is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
             claimed = set(event.manifests if is_own else self._claimed.values())
@@ -85,10 +89,12 @@ class KnownCheckpoints:
                 note_manifest(context, (timeline, commit), manifest)
             if is_own:  # decisions name only the last few, of which none may be whole
                 oldest = min(context.saved.manifests, default=NO_CHECKPOINT)
-                context.saved.older_manifests = {one[:2]: one[2] for one in event.manifests if one[:2] < oldest}
-            found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
+                context.saved.older_manifests = {entry[:2]: entry[2] for entry in event.manifests if entry[:2] < oldest}
+            places = tuple(
+                place for place, digest in known_manifests(context).items() if (*place, digest) in event.manifests
+            )
         context.saved.listed_at = context.now
-        context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))
+        context.saved.listed_checkpoints = tuple(place for place in places if context.may_exist(place))
         context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
 
     def is_settled(self, commit: int) -> bool:
@@ -99,6 +105,6 @@ class KnownCheckpoints:
             return True
         if context.setup.checkpoint_interval:
             return False
-        announced = any(place <= said for peer, said in self._announced.items() if has_store(context, peer))
+        announced = any(place <= newest for peer, newest in self._announced.items() if has_store(context, peer))
         holders = writers(context, context.decision.holders)
         return announced or not holders or bool(without_store(context, holders))

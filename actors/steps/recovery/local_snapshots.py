@@ -1,4 +1,10 @@
-"""Snapshots of this stage on the local disk, and restoring them or a checkpoint."""
+"""Saves snapshots of this stage on the local disk, and restores the stage when its parameters are missing.
+
+A snapshot is written when the shards reach a commit at which one is due. After a restart or a rollback, `restore` tries
+these sources in order: a snapshot of the step's commit, the checkpoint that the step began from, the initial weights,
+and an earlier snapshot, to which later averages are applied. If there is none, `StateFetcher` asks the other replicas.
+On a cluster, snapshots may also have *copies* on other nodes.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +39,7 @@ RETRY_FLOORS = 2.0
 """After the store has failed, a checkpoint is tried again after this many shortest timeouts. Meanwhile replicas can
 provide the state, and the leader can admit a newcomer that reaches the store."""
 LONGEST = 400
-"""Characters of a reason that is sent to others."""
+"""The most characters of a failure's reason that are sent to others."""
 
 
 def needs_copy(context: StepContext) -> bool:
@@ -75,7 +81,7 @@ class LocalSnapshots(Part):
             context.saved.costs.snapshots = self._schedule
 
     def decided(self, change: DecisionChange) -> None:
-        """Snapshots of another stage, or of an abandoned timeline, are useless."""
+        """Drop the snapshots of another stage or of an abandoned timeline, and a restore that is no longer needed."""
         context = self._context
         if self._schedule is not None and context.view.peers != change.view_before.peers:
             lost = change.view_before.peers - context.view.peers - context.peers.reachable
@@ -92,7 +98,7 @@ class LocalSnapshots(Part):
             self.tidy()
 
     def _abandon_restore(self) -> None:
-        """The shards stay. They finish it before they begin the next one, and its answer is ignored."""
+        """Give up the restore under way. The shards finish it before the next one, and their answer is ignored."""
         if self._restored is not None:
             self._abandoned.append(self._restored)
         self._context.held.restoring = False
@@ -180,7 +186,7 @@ class LocalSnapshots(Part):
         return self._context.custody.snapshot_interval(self._context.setup.train.local_snapshot_interval)
 
     def parameters_missing(self) -> None:
-        """Restore them, if the shards can take them now."""
+        """Restore the parameters, if the shards can take them now."""
         if self._context.held.built and not self._context.held.loading:
             self.restore()
 
@@ -249,7 +255,7 @@ class LocalSnapshots(Part):
 
     @on_event(CheckpointUnusable)
     def fetch_failed(self, event: CheckpointUnusable) -> None:
-        """A checkpoint cannot be loaded here. A replica that could load it may provide the state."""
+        """Note that a checkpoint cannot be loaded here, and retry unless it is damaged. A replica may provide it."""
         context = self._context
         place = (event.timeline, event.commit)
         failure = UnusableCheckpoint(event.reason[:LONGEST], event.damaged)
@@ -289,7 +295,7 @@ class LocalSnapshots(Part):
         context = self._context
         if context.ready or self._source() is None:
             return
-        others = {one.peer_id for one in context.view.replicas(context.me.stage)} - {context.me.peer_id}
+        others = {replica.peer_id for replica in context.view.replicas(context.me.stage)} - {context.me.peer_id}
         if others & context.plan.workers & context.peers.reachable:
             self._retry_later()
         else:
@@ -305,7 +311,7 @@ class LocalSnapshots(Part):
 
     @on_event(StateRestored)
     def restored(self, event: StateRestored) -> None:
-        """The state is in the shards."""
+        """Record the commit that the shards have restored, unless that restore was abandoned."""
         context = self._context
         if self._take_answer(event.commit) and context.held.restoring:
             self._restored = None
@@ -322,7 +328,7 @@ class LocalSnapshots(Part):
         context.parameters_changed()
 
     def shards_lost(self) -> None:
-        """The shards are gone, with all that they were asked for."""
+        """Forget all that the lost shards were asked to save or restore."""
         self._asked = -1
         self._abandoned.clear()
         self._context.saved.costs.snapshots.abandon()

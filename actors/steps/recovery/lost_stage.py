@@ -1,4 +1,10 @@
-"""Stages that no reachable member serves: wait for members that may still hold them, then apply the run's policy."""
+"""Stages that no reachable member serves: wait for members that may still hold them, then apply the run's policy.
+
+The leader calls `apply_policy` while a stage has no worker. The stage is only *missing* while some member may still
+hold its parameters, and *lost* after that. `train.on_stage_lost` then ends the run, or has it return to snapshots or a
+checkpoint (`rollback.py`). `lost_stage_watch` picks the variant: `ReplacedStages` on a Ray cluster, whose driver starts
+newcomers, `ReturningStages` where machines are expected back, and otherwise `LostStageWatch`.
+"""
 
 from __future__ import annotations
 
@@ -71,9 +77,9 @@ class LostStageWatch:
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
         due_at = max(map(self._awaited_until, lost))
         listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
-        left = max(due_at, listed_by) - context.now
-        if left > 0:
-            context.timeouts.after(context.now, ("lost",), left, "")
+        wait_s = max(due_at, listed_by) - context.now
+        if wait_s > 0:
+            context.timeouts.after(context.now, ("lost",), wait_s, "")
             return NoRollback(why)
         if setup.train.on_stage_lost is LostStagePolicy.STOP:
             stages = ", ".join(map(str, lost))
@@ -132,11 +138,13 @@ class LostStageWatch:
         context = self._context
         begins = context.step == context.setup.first_commit and context.setup.resumed_timeline >= 0
         place = f"{context.setup.resumed_timeline}/{context.setup.first_commit}"
-        for stage in missing if begins else ():
+        if not begins:
+            return None
+        for stage in missing:
             reports = [member_reports.reports.get(member.peer_id) for member in context.view.replicas(stage)]
             unusable = [report.unusable_checkpoints.get(place) for report in reports if report is not None]
             if len(unusable) == len(reports) and unusable and all(unusable) and (first := unusable[0]) is not None:
-                if context.decision.rollbacks and not all(one and one.damaged for one in unusable):
+                if context.decision.rollbacks and not all(failure and failure.damaged for failure in unusable):
                     continue  # the run has read this store before, so it waits until the store is back
                 reason = f"no replica of stage {stage} can use the checkpoint of commit {context.step}: {first.reason}"
                 damaged = (context.setup.resumed_timeline, context.step) if first.damaged else None
@@ -179,7 +187,7 @@ class ReplacedStages(LostStageWatch):
         return NoRollback(f"stage {', '.join(map(str, lost))} is lost, and {result.reason}")
 
     def _list_checkpoints(self) -> None:
-        """The members that knew of the newest one may be lost. It is repeated, since a store may fail for a while."""
+        """List the store, as the members that knew of the newest checkpoint may be lost. Repeat it, as it may fail."""
         context = self._context
         if not self._since <= context.now < self._since + context.setup.min_timeout_s:
             self._has_waited_for_store = self._since < math.inf
@@ -209,17 +217,18 @@ class ReturningStages(LostStageWatch):
         if context.setup.train.on_stage_lost is LostStagePolicy.STOP:
             return super().apply_policy(missing, member_reports, admission_queue)
         reports = all_reports(member_reports, admission_queue)
-        here = {peer: assigned[peer][-1] for peer in context.peers.reachable if peer in assigned}
-        if empty := sorted(set(missing) - set(here.values())):
+        stage_of = {peer: assigned[peer][-1] for peer in context.peers.reachable if peer in assigned}
+        if empty := sorted(set(missing) - set(stage_of.values())):
             return NoRollback("; ".join(map(self._awaited, empty)))
-        starting = [peer for peer in here if peer in reports and reports[peer].restoring]
+        starting = [peer for peer in stage_of if peer in reports and reports[peer].restoring]
         if starting:
             return NoRollback(f"{context.names(sorted(starting))} must first load a stage")
         lost = lost_stages(context, member_reports, missing)
         if awaited := sorted(set(missing) - set(lost)):
             return NoRollback("; ".join(map(self._awaited, awaited)))
         if any(
-            here.get(peer) in lost and context.step in (one.commit, *one.snapshots) for peer, one in reports.items()
+            stage_of.get(peer) in lost and context.step in (report.commit, *report.snapshots)
+            for peer, report in reports.items()
         ):
             return NoRollback("a member that is back must first be admitted")
         by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
@@ -238,8 +247,10 @@ class ReturningStages(LostStageWatch):
         if context.setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK:
             return True
         if (source := context.decision.resumed_from) is not None and source[1] == context.step:
-            failures = (one.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for one in reports.reports.values())
-            if not any(one and one.damaged for one in failures):  # members keep trying a store that fails
+            failures = (
+                report.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for report in reports.reports.values()
+            )
+            if not any(failure and failure.damaged for failure in failures):  # members keep trying a store that fails
                 return False
             if context.setup.checkpoint.keepers and context.saved.listed_at < self._since:
                 return False  # only a new listing shows which older checkpoint is whole

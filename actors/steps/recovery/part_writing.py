@@ -1,4 +1,8 @@
-"""The parts of a checkpoint that this participant's shards write: its own, and those that it takes over."""
+"""The parts of a checkpoint that this participant's shards write: its own, and those that it takes over.
+
+Each replica that holds the commit writes one *part* of its stage, and reports the store's *receipt* for it to the
+others. If a writer is lost or late, the first other replica that is able to writes that part, too.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class PartWriting:
 
     def abandon(self, place: tuple[int, int]) -> None:
         """Stop waiting for the parts of a checkpoint (timeline, commit), since the store has refused one."""
-        self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
+        self._writing = {key: effect for key, effect in self._writing.items() if key[:2] != place}
 
     def write(self, now: CheckpointProgress, part: int) -> None:
         """Ask the shards for a part, unless they are writing it or have written the same one recently.
@@ -57,7 +61,7 @@ class PartWriting:
             now.waiting.add(part)
         elif (*now.place, part) not in self._writing or not context.orders_checkpoints:
             context.out.append(effect)
-            self._writing = {key: one for key, one in self._writing.items() if key[:2] == now.place}
+            self._writing = {key: begun for key, begun in self._writing.items() if key[:2] == now.place}
             self._writing[*now.place, part] = effect
 
     def write_waiting(self, now: CheckpointProgress | None) -> None:
@@ -68,7 +72,7 @@ class PartWriting:
                 self.write(now, part)
 
     def skip_waiting(self, now: CheckpointProgress | None) -> None:
-        """The run goes on, so parts that still wait can never be written."""
+        """Give up the parts that still wait, since the run has gone on and their commit will be gone."""
         if now is None:
             return
         if now.waiting - now.parts.keys() and self.under_way:
@@ -86,17 +90,17 @@ class PartWriting:
                 self.write(now, part)
 
     def take_over(self, now: CheckpointProgress | None, *, late: bool = False) -> None:
-        """The first other holder writes the parts of holders that are gone or late."""
+        """Write the parts of holders that are gone or late, if this participant is the first other able holder."""
         context = self._context
         if now is None or context.held.commit != now.place[1] or context.held.applying is not None:
             return
-        here = self._writers.able(now, now.writers)
+        able = self._writers.able(now, now.writers)
         for part, peer in enumerate(now.writers):
             missing = part not in now.parts and part not in now.asked
-            others = [one for one in here if one != peer]
-            if missing and (late or peer not in here) and others[:1] == [context.me.peer_id]:
+            others = [writer for writer in able if writer != peer]
+            if missing and (late or peer not in able) and others[:1] == [context.me.peer_id]:
                 if has_store(context, peer) and not self._writers.is_failing(now, peer):
-                    context.notify(PartTakenOver(now.place[1], context.me.name, context.name(peer), peer in here))
+                    context.notify(PartTakenOver(now.place[1], context.me.name, context.name(peer), peer in able))
                 self.write(now, part)
 
     def saved(self, now: CheckpointProgress | None, event: events.PartSaved) -> None:

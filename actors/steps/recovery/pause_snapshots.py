@@ -1,6 +1,6 @@
-"""Saves the commit at which a run pauses, where members come back.
+"""Writes a snapshot of the commit at which a run pauses, in runs whose members are expected to come back.
 
-Such a pause may last a night, and end with a power cut.
+Such a pause may last a night, and end with a power cut. Without the snapshot, the steps since the last one are lost.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_timer
 from actors.steps.shared.step_state import StepContext
 
-# A snapshot that has failed is tried again: on any occasion after the first time, else after the second.
+# A failed snapshot is tried again by any event after `REPEAT_S`, and by a timer after `RETRY_S`.
 REPEAT_S = 15.0
 RETRY_S = 300.0
 
@@ -45,7 +45,7 @@ class PauseSnapshots(Part):
     def is_paused(self) -> bool:
         """Whether the run stops, or lacks a quorum or a stage."""
         context = self._context
-        served = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        served = {member.stage for member in context.view.members if member.peer_id in context.peers.reachable}
         return bool(context.peers.stopping) or not context.has_quorum or len(served) < context.setup.stages
 
     def _save_if_paused(self) -> None:
@@ -56,30 +56,30 @@ class PauseSnapshots(Part):
 
     @on_timer("resave")
     def retry(self, timer: str, text: str) -> None:
-        """The disk may have room again."""
+        """Try a failed snapshot again, since the disk may have room now."""
         self._save_if_paused()
 
     def slot_begun(self) -> None:
-        """The view may have lost a stage."""
+        """Save if the new view lacks a stage or a quorum."""
         self._save_if_paused()
 
     def parameters_ready(self) -> None:
-        """The last commit before a pause may have been applied only now."""
+        """Save if the run is paused, since its last commit may have been applied only now."""
         self._save_if_paused()
 
     def peer_lost(self, peer: str) -> None:
-        """The run may need it."""
+        """Save if the run cannot go on without the lost peer."""
         self._save_if_paused()
 
     def checkpoints_changed(self) -> None:
-        """A stop may have ordered its checkpoint."""
+        """Save if the run stops, which the order of a checkpoint may show."""
         self._save_if_paused()
 
     def decided(self, change: DecisionChange) -> None:
-        """Another stage has other snapshots."""
+        """Forget the last request after a change of stage, since the new stage has its own snapshots."""
         if change.stage_changed:
             self._asked = None
 
     def shards_lost(self) -> None:
-        """The request is lost with them."""
+        """Forget the last request, which is lost with the shards."""
         self._asked = None

@@ -1,7 +1,9 @@
 """Providing the committed state to replicas that are behind: the state of one commit, and each later average.
 
 A replica that is behind asks all others, and fetches chunks from several at once. A provider keeps the state and the
-averages as long as they may be requested.
+averages as long as they may be requested. The shards first *export* the state: to a file, or *live*, which means that
+it is read from their memory until the next update. In an open run, *founders* are the trusted members, and a *holder*
+is a founder that keeps a stage's state.
 """
 
 from __future__ import annotations
@@ -90,10 +92,12 @@ class StateProvider(Part):
         self._receivers: dict[str, int] = {}
         """Peer -> newest commit that was offered to it, or that it holds."""
         self._asked: dict[str, StateRequest] = {}
+        """Peer -> its request that is not answered yet."""
         self._exporting: str | None = None
         """Hash of the parameters of the state that the shards export; None while they export none."""
         self._last: PendingUpdate | None = None
         self._snapshot: _Kept | None = None
+        """The newest exported state."""
         self._replaced: _Kept | None = None
         """In a large mesh or with holders: the state before it, while that is fetched, which can outlast a round."""
         self._averages: dict[int, _Kept] = {}
@@ -110,7 +114,7 @@ class StateProvider(Part):
 
     @on_message(StateRequest)
     def on_request(self, peer: str, message: StateRequest) -> None:
-        """A replica lacks something."""
+        """Queue the request of a replica that is behind, if it may have this stage and there is room, and serve it."""
         if not may_receive(self._context, peer):
             return
         if not self._has_room_for(peer) and peer not in self._receivers:
@@ -141,7 +145,7 @@ class StateProvider(Part):
         self.serve()
 
     def parameters_hashed(self) -> None:
-        """A state is offered with its hash."""
+        """Serve the requests for a state, which can only be offered with its hash."""
         self.serve()
 
     def serve(self) -> None:
@@ -153,18 +157,22 @@ class StateProvider(Part):
         self._drop_outdated()
         # If all ask for the newest state, a third export would end the transfers of the first.
         is_full = context.recovery.fetches_newest_state and self._replaced is not None
-        for peer, want in list(self._asked.items()):
+        for peer, request in list(self._asked.items()):
             if peer not in context.peers.reachable:
                 continue  # the answer would be lost
-            begins = self._snapshot.offer.commit if self._snapshot is not None else -1
-            if self._leads_here(want.commit):
-                self._offer_averages(peer, want.commit)
-            elif (is_full or begins >= max(want.oldest_useful, 0)) and self._leads_here(begins):
+            state_commit = self._snapshot.offer.commit if self._snapshot is not None else -1
+            if self._leads_here(request.commit):
+                self._offer_averages(peer, request.commit)
+            elif (is_full or state_commit >= max(request.oldest_useful, 0)) and self._leads_here(state_commit):
                 assert self._snapshot is not None
                 context.send(peer, self._snapshot.offer)
                 self._read_at = context.now
-                self._offer_averages(peer, begins)
-            elif context.held.commit >= want.oldest_useful and self._exporting is None and has_hash_for_joiner(context):
+                self._offer_averages(peer, state_commit)
+            elif (
+                context.held.commit >= request.oldest_useful
+                and self._exporting is None
+                and has_hash_for_joiner(context)
+            ):
                 self._export(is_live=context.custody.spares_disks and not self._needs_file)
 
     def _export(self, *, is_live: bool) -> None:
@@ -177,7 +185,7 @@ class StateProvider(Part):
         context.out.append(ExportState(commit, is_live, context.timeline_of(commit) if is_snapshot else None))
 
     def before_update(self) -> None:
-        """Save the state in memory if it is still being fetched, and it is this founder's turn."""
+        """Export a live state to the disk if it is still being fetched, and it is this founder's turn."""
         context = self._context
         self._drop_outdated()
         is_fetched = self._receivers and context.now < self._read_at + context.setup.min_timeout_s
@@ -259,14 +267,14 @@ class StateProvider(Part):
 
     @on_event(StateNotExported)
     def not_exported(self, event: StateNotExported) -> None:
-        """The disk is full, for example: those that asked get the state from others, or ask again."""
+        """Drop the requests after a failed export, as with a full disk. Their senders ask others, or ask again."""
         self._exporting = None
         self._asked.clear()
         self._answer_postponed()
         self._context.notify(StateNotProvided(self._context.me.name, event.commit, event.reason))
 
     def applied(self, last: PendingUpdate) -> None:
-        """There is another commit: offer its average to all that hold the one before."""
+        """Offer the average of a new commit to all receivers that hold the commit before it."""
         context = self._context
         self._last = last
         if last.codes and not isinstance(last.average, KeptGradient):  # the next part needs the vector's memory
@@ -288,7 +296,7 @@ class StateProvider(Part):
         self.serve()
 
     def forget_last(self) -> None:
-        """No replica needs the newest average any more, so the next gradient can have its memory."""
+        """Release the newest average, which no replica needs any more, so that the next gradient gets its memory."""
         self._last = None
 
     def _keep_last(self) -> None:
@@ -354,7 +362,7 @@ class StateProvider(Part):
         if message.part is TransferKind.AVERAGE:
             return self._averages.get(message.commit)
         return next(
-            (one for one in (self._snapshot, self._replaced) if one and one.offer.commit == message.commit), None
+            (kept for kept in (self._snapshot, self._replaced) if kept and kept.offer.commit == message.commit), None
         )
 
     # Forgetting
@@ -383,11 +391,11 @@ class StateProvider(Part):
             self._averages.clear()
 
     def peer_lost(self, peer: str) -> None:
-        """Drop its request; it asks again when it is back."""
+        """Drop a lost peer's request; it asks again when it is back."""
         self.drop({peer})
 
     def decided(self, change: DecisionChange) -> None:
-        """Replicas that hold the commit need nothing. After a rollback, what is kept here is useless."""
+        """Drop the requests of replicas that hold the new commit. After a rollback, drop all that is kept."""
         if change.rolled_back:
             self.shards_lost()
         elif change.decision.record is not None:
@@ -400,7 +408,7 @@ class StateProvider(Part):
             self._asked.pop(peer, None)
 
     def shards_lost(self) -> None:
-        """The shards are gone: replicas ask others."""
+        """Drop all requests and all that is kept. The replicas then ask others."""
         self._exporting = None
         self._postponed = None
         self._last = None

@@ -42,7 +42,9 @@ def best_move(
     best = None
     slowest = min(sums, key=lambda stage: (sums[stage], stage))
     for stage, replicas in sorted(speeds.items()):
-        for peer, speed in sorted(replicas.items()) if stage != slowest and len(replicas) > 1 else ():
+        if stage == slowest or len(replicas) <= 1:
+            continue
+        for peer, speed in sorted(replicas.items()):
             if slowest not in may.get(peer, ()):
                 continue
             after = min({**sums, stage: sums[stage] - speed, slowest: sums[slowest] + speed}.values())
@@ -62,12 +64,9 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     setup = context.setup
     spares = set(context.decision.spares)
     members = [member for member in context.view.members if member.peer_id not in spares]
-    quiet = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
-    if (
-        not (setup.layout.rebalance and (quiet or setup.is_supervised))
-        or pending(context)
-        or len(workers) < len(members)
-    ):
+    is_steady = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
+    may_rebalance = setup.layout.rebalance and (is_steady or setup.is_supervised)
+    if not may_rebalance or pending(context) or len(workers) < len(members):
         return None
     members = [member for member in members if member.peer_id not in without_work]
     speeds: dict[int, dict[str, float]] = {stage: {} for stage in range(setup.stages)}
@@ -80,17 +79,19 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     min_gain = RESERVED_GAIN if slowest in context.decision.reserved else context.placement.min_gain
     if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
         return None  # as in most steps; who may move takes much longer to find
-    may = {
+    allowed_stages = {
         member.peer_id: [slowest] if may_serve(context, member.peer_id, slowest) else []
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
-    may = {peer: stages for peer, stages in may.items() if context.placement.moves_for_speed(peer)}
-    move = best_move(speeds, may, min_gain)
-    if move is None or (quiet and context.step - context.times.changed_step >= STEADY_STEPS):
+    allowed_stages = {
+        peer: stages for peer, stages in allowed_stages.items() if context.placement.moves_for_speed(peer)
+    }
+    move = best_move(speeds, allowed_stages, min_gain)
+    if move is None or (is_steady and context.step - context.times.changed_step >= STEADY_STEPS):
         return move
-    sure = all(context.speeds.measured(member.peer_id) for member in members)
-    return move if sure and move.after >= GREAT_GAIN * move.before else None
+    all_measured = all(context.speeds.measured(member.peer_id) for member in members)
+    return move if all_measured and move.after >= GREAT_GAIN * move.before else None
 
 
 def successor(context: StepContext, workers: Collection[str], leaving: Collection[str]) -> tuple[str, str] | None:
@@ -116,8 +117,8 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
     for leaver in (member for member in view.members if member.peer_id in leaving and not staying[member.stage]):
         for peers in (peers for peers in staying.values() if len(peers) > 1 + view.tolerated):
             for peer in peers:
-                left = sum(context.speeds.of(other) for other in peers if other != peer)
-                after = min(left, context.speeds.of(peer))
+                remaining_speed = sum(context.speeds.of(other) for other in peers if other != peer)
+                after = min(remaining_speed, context.speeds.of(peer))
                 if may_serve(context, peer, leaver.stage) and (best is None or after > best[0]):
                     best = after, peer, leaver.peer_id
     return None if best is None else best[1:]

@@ -4,7 +4,8 @@
         ─> the rollback admits it ─> the others load their own stages in place, while its shards are being built
 
 The run returns to the newest commit that snapshots, a checkpoint or the initial weights give every stage. It does so
-only once somebody can take each lost stage, since a replica that was merely frozen may come back until then.
+only once each lost stage has a *taker*, a participant that can serve it, since a replica that was merely frozen may
+come back until then.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def replaces_stages(context: StepContext) -> bool:
 def awaited_until(context: StepContext, stage: int) -> float:
     """Return until when the run waits for the silent replicas of a stage; now if there are none.
 
-    It waits for as long as a rollback would cost, which is never more than twice as dear as the better choice.
+    It waits for as long as a rollback would take. Whether or not the replica returns, that costs at most twice as much
+    as the better choice would have.
     """
     setup = context.setup
     silent_since = [
@@ -84,7 +86,7 @@ def surplus_replica(context: StepContext, reports: MemberReports, leaving: Colle
         return None
 
     def dispensability(peer: str) -> tuple[bool, bool, int, int]:
-        """A stage keeps the replica that has its parameters, and the most snapshots."""
+        """Rank a replica for the move. A stage keeps the one that has its parameters, and the most snapshots."""
         report = reports.reports[peer]
         replicas = staying[context.decision.assignments[peer][-1]]
         return not reports.is_worker(peer), peer in context.decision.spares, len(replicas), -len(report.snapshots)

@@ -1,8 +1,12 @@
-"""The earlier commit to which a run returns: after a lost stage, after a loss spike, or by its trustees' order.
+"""Builds the decision by which a run returns to an earlier commit.
 
-Replicas with different parameters, and no majority among them, also repeat the steps since they last agreed. The
-hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again, the optimizer
-state in that snapshot may be damaged already, so each further attempt goes back further.
+The leader calls `snapshot_rollback` or `checkpoint_rollback` when a stage is lost, `after_spike` after a loss spike,
+`without_bad_microbatch` to skip samples, and `OrderedRollback` when a club's trustees have ordered a return. Without a
+possible rollback they return None, or a `NoRollback` with the reason.
+
+`agreed_rollback` is for replicas with different parameters and no majority: they repeat the steps since they last
+agreed. The hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again,
+the optimizer state in that snapshot may be damaged already, so each further attempt goes back further.
 """
 
 from __future__ import annotations
@@ -78,18 +82,18 @@ def snapshot_commits(
     context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue
 ) -> dict[int, dict[int, set[str]]]:
     """Return stage -> commit -> reachable members and joiners with a snapshot of it."""
-    found: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
+    holders: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
     for member in context.view.members:
         report = member_reports.reports.get(member.peer_id)
         may_restore = member.peer_id in context.peers.reachable and context.trust.may_restore_stage(member.peer_id)
         if report is not None and may_restore:
             for commit in {*report.snapshots, *_copies_for(context, member.peer_id, member.stage)}:
-                found[member.stage].setdefault(commit, set()).add(member.peer_id)
+                holders[member.stage].setdefault(commit, set()).add(member.peer_id)
     for peer, join in admission_queue.joiners.items():
         if _may_enter(context, peer, join):
             for commit in {*join.report.snapshots, *_copies_for(context, peer, join.stage)}:
-                found[join.stage].setdefault(commit, set()).add(peer)
-    return found
+                holders[join.stage].setdefault(commit, set()).add(peer)
+    return holders
 
 
 def _copies_for(context: StepContext, peer: str, stage: int) -> frozenset[int]:
@@ -102,7 +106,9 @@ def snapshot_rollback(
 ) -> Decision | NoRollback:
     """Return to the newest commit of which each stage has a snapshot."""
     snapshots = snapshot_commits(context, member_reports, admission_queue)
-    common = set.intersection(*({commit for commit in found if commit <= context.step} for found in snapshots.values()))
+    common = set.intersection(
+        *({commit for commit in of_stage if commit <= context.step} for of_stage in snapshots.values())
+    )
     if common:
         commit = max(common)
         return _rollback(context, admission_queue, {stage: snapshots[stage][commit] for stage in lost}, commit, None)
@@ -138,7 +144,7 @@ def checkpoint_rollback(
     witnesses = list(reports.values())
     if context.setup.is_supervised:  # there, a newcomer loads the checkpoint of the step before it is admitted
         witnesses += [join.report for peer, join in admission_queue.joiners.items() if not is_guest(context, peer)]
-    damaged = {name for one in witnesses for name, why in one.unusable_checkpoints.items() if why.damaged}
+    damaged = {name for report in witnesses for name, why in report.unusable_checkpoints.items() if why.damaged}
     usable = {place for place in usable if f"{place[0]}/{place[1]}" not in damaged}
     if commit is not None and not (usable := {place for place in usable if place[1] == commit}):
         return NoRollback(f"the members have no checkpoint of commit {commit}")
@@ -146,19 +152,21 @@ def checkpoint_rollback(
         begins_again = listed and not known and _initial_rollback(context, member_reports, admission_queue, lost)
         return begins_again or NoRollback("there is no checkpoint that all participants can use")
     timeline, commit = max(usable)
-    found = _candidates(context, member_reports, admission_queue, lost)
-    empty = {stage for stage, peers in found.items() if not peers}
+    takers = _candidates(context, member_reports, admission_queue, lost)
+    empty = {stage for stage, peers in takers.items() if not peers}
     if context.setup.checkpoint_interval:  # every stage gives up what it holds, so each needs a way back
-        serving = {one.peer_id: one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
-        serving |= {peer: stage for stage, peers in found.items() for peer in peers}
+        serving = {
+            member.peer_id: member.stage for member in context.view.members if member.peer_id in context.peers.reachable
+        }
+        serving |= {peer: stage for stage, peers in takers.items() for peer in peers}
         snapshots = snapshot_commits(context, member_reports, admission_queue)
         empty |= {stage for stage in without_store(context, serving) if commit not in snapshots[stage]}
     if empty:
         stages = ", ".join(map(str, sorted(empty)))
         return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
-    if waiting := _awaits_store(context, member_reports, set().union(*found.values()), (timeline, commit)):
+    if waiting := _awaits_store(context, member_reports, set().union(*takers.values()), (timeline, commit)):
         return waiting
-    return _rollback(context, admission_queue, found, commit, (timeline, commit))
+    return _rollback(context, admission_queue, takers, commit, (timeline, commit))
 
 
 def _awaits_store(
@@ -184,15 +192,15 @@ def _candidates(
     holding: int | None = None,
 ) -> dict[int, set[str]]:
     """Return lost stage -> reachable members and joiners that can serve it; with `holding`, those with that commit."""
-    found: dict[int, set[str]] = {stage: set() for stage in lost}
+    takers: dict[int, set[str]] = {stage: set() for stage in lost}
     for member in context.view.members:
         report = member_reports.reports.get(member.peer_id) if member.peer_id in context.peers.reachable else None
-        if member.stage in found and report is not None and holding in (None, report.commit):
-            found[member.stage].add(member.peer_id)
+        if member.stage in takers and report is not None and holding in (None, report.commit):
+            takers[member.stage].add(member.peer_id)
     for peer, join in admission_queue.joiners.items():
-        if join.stage in found and holding in (None, join.report.commit) and _may_enter(context, peer, join):
-            found[join.stage].add(peer)
-    return {stage: set(founders_among(context, peers)) for stage, peers in found.items()}
+        if join.stage in takers and holding in (None, join.report.commit) and _may_enter(context, peer, join):
+            takers[join.stage].add(peer)
+    return {stage: set(founders_among(context, peers)) for stage, peers in takers.items()}
 
 
 def has_takers(
@@ -216,10 +224,10 @@ def _initial_rollback(
     is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and may_lack_both
     if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
         return None
-    found = _candidates(context, member_reports, admission_queue, lost, holding=0)
-    if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
+    takers = _candidates(context, member_reports, admission_queue, lost, holding=0)
+    if empty := ", ".join(str(stage) for stage in sorted(lost) if not takers[stage]):
         return NoRollback(f"there is no checkpoint yet; the run begins again when a newcomer has built stage {empty}")
-    return _rollback(context, admission_queue, found, 0, None)
+    return _rollback(context, admission_queue, takers, 0, None)
 
 
 def first_commit_rollback(
@@ -301,19 +309,21 @@ def _rollback_to(
 
 
 def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
+    """Whether a rollback may admit a joiner: it is reachable, may restore its stage, and is on this timeline."""
     here = peer in context.peers.reachable and peer not in context.peers.gone and context.view.member(peer) is None
     may = may_hold(context, peer, join.stage) and context.trust.may_restore_stage(peer)
     return here and may and join.report.timeline == context.timeline
 
 
 def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
-    """Return to the newest snapshot that was not tried, or else to a checkpoint if the policy says so; None without."""
+    """Return a rollback to the newest untried snapshot, or else to a checkpoint if the policy allows; or None."""
     rollback = _untried(context, reports)
     return rollback if rollback is not None and _is_allowed(context, rollback) else None
 
 
 def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     setup = context.setup
+    # Go back beyond every commit that this dispute has already returned to.
     since = context.step - (LIAR_INTERVALS * setup.train.local_snapshot_interval if context.view.tolerated else 0)
     before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])
     common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
@@ -329,7 +339,11 @@ def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Deci
 
 def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCommit]) -> set[int]:
     """Return the commits of a stage that all its replicas have on their disks, or more of them than may lie."""
-    kept = [set(reports[one.peer_id].snapshots) for one in context.view.replicas(stage) if one.peer_id in reports]
+    kept = [
+        set(reports[replica.peer_id].snapshots)
+        for replica in context.view.replicas(stage)
+        if replica.peer_id in reports
+    ]
     holders = Counter(commit for commits in kept for commit in commits)
     return {commit for commit, count in holders.items() if count >= min(len(kept), context.view.tolerated + 1)}
 

@@ -1,4 +1,8 @@
-"""Bytes on their way to a peer that lacks them. Each kind has its own offer, and all share the messages for chunks."""
+"""The messages with which a peer fetches data that it lacks, such as a stage's state or its frozen weights.
+
+It sends a request, providers answer with an *offer* that has the hashes of the chunks, and it then requests each chunk.
+Each kind of data has its own offer, and all share the messages for chunks.
+"""
 
 from __future__ import annotations
 
@@ -130,7 +134,7 @@ class WeightsOffer(Message):
     """
 
     types: tuple[str, ...]
-    """The type of each tensor, as safetensors names them."""
+    """The dtype of each tensor, as safetensors names them."""
     chunks: tuple[bytes, ...]
     """Hash of each chunk; see `actors.steps.shared.arrays.digest`."""
 
@@ -142,7 +146,7 @@ class WeightsOffer(Message):
 
 @dataclass(frozen=True)
 class WeightsUnavailable(Message):
-    """To a replica that asked: they cannot be fetched here now."""
+    """To a replica that asked: the frozen weights cannot be fetched here now."""
 
     lacks: bool
     """The sender cannot get them from their source either."""

@@ -1,4 +1,10 @@
-"""The change of view or of stage assignments that a leader proposes."""
+"""Works out the change of members or of stage assignments that a leader proposes next.
+
+The leader calls `next_view` when something may have changed. It starts a `_Draft` from the committed view, and lets it
+remove dead members, admit joiners, give stages to newcomers, release members that leave, and move a replica. If the
+draft then differs from the view, it becomes the proposal. A participant that moves loses its seat, fetches the new
+stage, and is admitted again. A *share* is the limit on how much of the model a participant or its group may ever hold.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +76,8 @@ class _Draft:
         if view.number == 0:
             generations = member_reports.generations()
             self.members = {
-                m.peer_id: Voter(m.peer_id, generations.get(m.peer_id, 0), m.name, m.stage) for m in view.members
+                member.peer_id: Voter(member.peer_id, generations.get(member.peer_id, 0), member.name, member.stage)
+                for member in view.members
             }
             self.assignments = first_assignments(self.members.values())
             self.spares |= context.placement.first_spares(member_reports.reports)
@@ -105,8 +112,9 @@ class _Draft:
     def remove_dead(self) -> None:
         """Remove members that are declared dead, have come back as a new generation, or have provably lied."""
         view = self._context.view
-        for peer in view.removed - self._context.peers.reachable if view.committee else ():  # else they would get seats
-            del self.members[peer]
+        if view.committee:  # otherwise the voters that the owner has removed would get seats in the next committee
+            for peer in view.removed - self._context.peers.reachable:
+                del self.members[peer]
         for peer, proof in self._context.proven_liars.items():
             if peer in self.members and peer != self._context.me.peer_id:
                 del self.members[peer]
@@ -140,10 +148,10 @@ class _Draft:
         for peer, join in waiting.joiners.items():
             attesters = with_founder if context.trust.may_restore_stage(peer) else served
             attested = join.stage not in attesters or _attested(context, waiting, peer, join)
-            taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
-            may = attested and not taken and may_hold(context, peer, join.stage)
+            is_name_taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
+            is_allowed = attested and not is_name_taken and may_hold(context, peer, join.stage)
             ready = join.report.commit == context.step or (join.stage in lost and has_store(context, peer))
-            if may and ready and _admissible(context, peer, join, peer in long_waiting):
+            if is_allowed and ready and _admissible(context, peer, join, peer in long_waiting):
                 voter = new_member(context, peer, join)
                 if peer not in self.members and not self._has_room(members=(*self.view, voter)):
                     self.denied[peer] = StageDenial.NO_ROOM
@@ -163,16 +171,17 @@ class _Draft:
         empty_stages = set()
         if waiting.stage_requests and replaces_stages(context):
             empty_stages = set(without_taker(context, strength))
-        for peer, wanted in waiting.stage_requests.items():
+        for peer, request in waiting.stage_requests.items():
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
             if not any(context.setup.admits(peer, stage) for stage in range(context.setup.stages)):
                 continue  # it asks the trustees, and its request stays here
-            poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
-            poor = {**poor, **dict.fromkeys(context.placement.full_stages(peer, sizes), math.inf)}
+            # The stage with the lowest value is preferred. That is its speed or, for a spare, its surplus of spares.
+            priority: Mapping[int, float] = {**standing_by} if request.spare else strength
+            priority = {**priority, **dict.fromkeys(context.placement.full_stages(peer, sizes), math.inf)}
             if has_store(context, peer):
-                unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})
-                poor = {**poor, **dict.fromkeys(unsaved, -1.0)}
+                unsaved = without_store(context, {member.peer_id: member.stage for member in self.members.values()})
+                priority = {**priority, **dict.fromkeys(unsaved, -1.0)}
             ticket = context.peers.tickets.get(peer)
             if ticket and self.tickets.get(ticket, peer) != peer:
                 self.denied[peer] = StageDenial.TICKET_USED
@@ -182,34 +191,34 @@ class _Draft:
             if group := certified_group(context, peer):
                 groups = tuple(sorted((*groups, (peer, group))))
             drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
-            if context.absence.defers_assignment(wanted.preferred_stage, strength, waiting.waited_for_stage(peer)):
+            if context.absence.defers_assignment(request.preferred_stage, strength, waiting.waited_for_stage(peer)):
                 continue
             may_choose = not ticket or context.setup.layout.guests_choose_stage
-            chooses = may_choose or context.absence.grants_wish(wanted.preferred_stage, strength)
+            chooses = may_choose or context.absence.grants_wish(request.preferred_stage, strength)
             if empty_stages:  # the run stands still without them, so wishes and spares come later
-                poor = {**poor, **dict.fromkeys(empty_stages, -math.inf)}
-                wanted = replace(wanted, preferred_stage=-1)
-            stage = stage_for(context, peer, wanted, poor, drafted, chooses=chooses)
+                priority = {**priority, **dict.fromkeys(empty_stages, -math.inf)}
+                request = replace(request, preferred_stage=-1)
+            stage = stage_for(context, peer, request, priority, drafted, chooses=chooses)
             if stage is None:
-                fits = stage_for(context, peer, wanted, poor, drafted) is not None
+                fits = stage_for(context, peer, request, priority, drafted) is not None
                 self.denied[peer] = StageDenial.ONE_FIT if fits else StageDenial.NO_FIT
                 continue
-            if not self._has_room(newcomer=wanted.name, tickets=tickets, groups=groups):
+            if not self._has_room(newcomer=request.name, tickets=tickets, groups=groups):
                 self.denied[peer] = StageDenial.NO_ROOM
                 continue
-            if not chooses and wanted.preferred_stage not in (-1, stage):
-                self.events.append(WishIgnored(wanted.name, wanted.preferred_stage))
+            if not chooses and request.preferred_stage not in (-1, stage):
+                self.events.append(WishIgnored(request.name, request.preferred_stage))
             self.tickets = tickets
             self.shares = drafted
             self.assignments[peer] = (stage,)
             empty_stages.discard(stage)
-            if wanted.spare:
+            if request.spare:
                 self.spares.add(peer)
                 standing_by[stage] += 1
             else:
                 strength[stage] += context.speeds.of(peer)
                 sizes[stage] += 1
-            self.events.append(StageAssigned(wanted.name, stage, wanted.spare))
+            self.events.append(StageAssigned(request.name, stage, request.spare))
 
     def release(self) -> None:
         """Remove members that want to leave, but not the last one of a stage, or with the run's corpus."""
@@ -239,9 +248,9 @@ class _Draft:
         view = self._context.view
         waiting = self._admission_queue
         leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
-        found = successor(self._context, self._member_reports.workers(), leaving)
-        if found is not None and self._context.absence.keeps_last_replica:
-            peer, leaver = found
+        succession = successor(self._context, self._member_reports.workers(), leaving)
+        if succession is not None and self._context.absence.keeps_last_replica:
+            peer, leaver = succession
             stage = self.members[leaver].stage
             del self.members[peer]
             self.assignments[peer] = (*self.assignments[peer], stage)
@@ -251,11 +260,11 @@ class _Draft:
         """Move a replica to a lost stage for which no newcomer has come."""
         leaving = self._admission_queue.leaving
         if replaces_stages(self._context):
-            found = surplus_replica(self._context, self._member_reports, leaving)
+            choice = surplus_replica(self._context, self._member_reports, leaving)
         else:
-            found = stand_in(self._context, lost, leaving)
-        if found is not None and self._has_room(newcomer=""):
-            peer, stage = found
+            choice = stand_in(self._context, lost, leaving)
+        if choice is not None and self._has_room(newcomer=""):
+            peer, stage = choice
             del self.members[peer]
             self.assignments[peer] = (*self.assignments[peer], stage)
             self.events.append(ReplicaStandsIn(self._context.named(peer), stage))
@@ -270,9 +279,11 @@ class _Draft:
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
             return
         replicas = self._context.view.replicas(self.members[move.peer].stage)
-        staying = founders_among(self._context, (one.peer_id for one in replicas if one.peer_id != move.peer))
+        staying = founders_among(
+            self._context, (replica.peer_id for replica in replicas if replica.peer_id != move.peer)
+        )
         if staying and self._context.faults.unreliable.issuperset(staying):
-            return
+            return  # only unreliable founders would be left with the stage
         del self.members[move.peer]
         self.assignments[move.peer] = (*self.assignments[move.peer], move.target)
         self.events.append(ReplicaMoved(self._context.named(move.peer), move.target, move.before, move.after))
@@ -331,12 +342,14 @@ def next_view(
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
     between_rounds = idle and not spent and not context.plan.routes
-    pardon = context.checks.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
+    may_pardon = between_rounds or (idle and member_reports.missing_stages())
+    pardon = context.checks.pardon if may_pardon else None
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
-    is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
+    is_paused = idle and not member_reports.origins()  # a data mix that nobody can read must remain changeable
     changes = next_changes(context) if between_rounds or is_paused else decision.changes
     needs_committee = lacks_committee(context.view, context.setup.committee_size)
-    if is_same and changes == decision.changes and not (evidence or pardon or needs_committee):
+    has_other_reason = evidence or pardon or needs_committee
+    if is_same and changes == decision.changes and not has_other_reason:
         return ViewChange(None, denied=denied)
     averages = decision.averages
     holders = decision.holders
@@ -364,7 +377,7 @@ def next_view(
         load_signs=decision.load_signs,
         postpones_snapshot=decision.postpones_snapshot,
         adds_snapshot=decision.adds_snapshot,
-        convicted=(*convicted, *(one.peer for one in evidence)),
+        convicted=(*convicted, *(proof.peer for proof in evidence)),
         pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
         changes=changes,
         reserved=context.setup.layout.reserved,

@@ -1,9 +1,12 @@
 """Fetching the frozen weights of this stage from replicas, before the shards are built, and providing them.
 
-They do not depend on a commit, so the fetch may take any number of steps. Where offers differ, the one of most replicas
-is fetched. Whether it was right shows afterwards: the hash of a stage's parameters covers its frozen weights, and is
-compared before a joiner is admitted and before every commit. If it differs, the replicas are asked again, and the
-weights are dropped if some offer others.
+A run with LoRA trains on top of frozen pretrained weights. A participant that cannot get them from their source asks
+the other replicas, which answer with an *offer*: the hashes of the chunks.
+
+The weights do not depend on a commit, so the fetch may take any number of steps. Where offers differ, the most common
+one is fetched. Whether it was right shows afterwards: the hash of a stage's parameters covers its frozen weights, and
+is compared before a joiner is admitted and before every commit. If it differs, the weights are in *doubt*: the replicas
+are asked again, and the weights are dropped if enough of them offer others.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class WeightsFetch(ChunkRequests):
 
 
 class WeightFetcher(Part):
-    """The receiving side."""
+    """Fetches the frozen weights when the shards report them missing, and checks them again when they are in doubt."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -82,7 +85,7 @@ class WeightFetcher(Part):
 
     @on_event(WeightsMissing)
     def missing(self, event: WeightsMissing) -> None:
-        """The shards cannot be built without them."""
+        """Begin to ask for the weights, without which the shards cannot be built."""
         if event.stage == self._context.me.stage:
             self._missing = event
             self._offered_at = self._context.now
@@ -91,26 +94,32 @@ class WeightFetcher(Part):
 
     def _replicas(self) -> list[str]:
         context = self._context
-        return [one.peer_id for one in context.view.replicas(context.me.stage) if one.peer_id != context.me.peer_id]
+        return [
+            replica.peer_id
+            for replica in context.view.replicas(context.me.stage)
+            if replica.peer_id != context.me.peer_id
+        ]
 
     def _unanswered(self) -> list[str]:
         context = self._context
-        here = [one for one in self._replicas() if one in context.peers.reachable and one not in self._answers]
-        useful = sum(isinstance(one, WeightsOffer) and not self._faults[peer] for peer, one in self._answers.items())
+        here = [peer for peer in self._replicas() if peer in context.peers.reachable and peer not in self._answers]
+        useful = sum(
+            isinstance(answer, WeightsOffer) and not self._faults[peer] for peer, answer in self._answers.items()
+        )
         return context.mesh.weight_providers(here, useful, self._requests)
 
     def _ask(self) -> None:
         context = self._context
         self._next()
         self._requests += 1
-        self._answers = {peer: one for peer, one in self._answers.items() if isinstance(one, WeightsOffer)}
+        self._answers = {peer: answer for peer, answer in self._answers.items() if isinstance(answer, WeightsOffer)}
         for peer in self._unanswered():
             context.send(peer, WeightsRequest())
         context.timeouts.after(context.now, ("weights",), REQUEST_HEARTBEATS * context.setup.heartbeat_s, "")
 
     @on_timer("weights")
     def ask_again(self, timer: str, text: str) -> None:
-        """Replicas come and go, and need time to hash their weights."""
+        """Repeat the request, since replicas come and go, and need time to hash their weights."""
         context = self._context
         if self._doubting:
             self._judge()
@@ -126,7 +135,7 @@ class WeightFetcher(Part):
 
     @on_message(WeightsOffer, WeightsUnavailable)
     def answered(self, peer: str, message: WeightsOffer | WeightsUnavailable) -> None:
-        """A replica provides the weights, or does not."""
+        """Record a replica's offer or refusal, and choose the best offer again."""
         if peer not in self._replicas() or (self._missing is None and not self._doubting):
             self._context.ignore("an answer about frozen weights that is not needed")
             return
@@ -156,11 +165,11 @@ class WeightFetcher(Part):
 
     def _offers(self) -> dict[WeightsOffer, list[str]]:
         """Return each offer with the replicas that make it."""
-        found: dict[WeightsOffer, list[str]] = {}
+        offers: dict[WeightsOffer, list[str]] = {}
         for peer, answer in self._answers.items():
             if isinstance(answer, WeightsOffer) and (self._missing is None or self._chunking(answer) is not None):
-                found.setdefault(answer, []).append(peer)
-        return found
+                offers.setdefault(answer, []).append(peer)
+        return offers
 
     def _choose(self) -> None:
         """Fetch from the replicas with the fewest faults, and of their offers the most frequent one."""
@@ -169,7 +178,7 @@ class WeightFetcher(Part):
         fewest = 0
         if offers:
             fewest = min(self._faults[peer] for peers in offers.values() for peer in peers)
-        trusted = {offer: [one for one in peers if self._faults[one] == fewest] for offer, peers in offers.items()}
+        trusted = {offer: [peer for peer in peers if self._faults[peer] == fewest] for offer, peers in offers.items()}
         begun = fetch.offer if fetch is not None else None
         best = max(trusted, key=lambda offer: (len(trusted[offer]), offer == begun), default=None)
         if best is not None and best != begun and (chunking := self._chunking(best)) is not None:
@@ -181,7 +190,7 @@ class WeightFetcher(Part):
             fetch.providers = providers
 
     def _next(self) -> None:
-        """The answers have changed: fetch the best offer, or end a run that can never begin."""
+        """Fetch the best offer after the answers have changed, or end a run that can never begin."""
         context = self._context
         missing = self._missing
         if missing is None:
@@ -294,13 +303,13 @@ class WeightFetcher(Part):
     # Wrong weights
 
     def shards_ready(self, event: ShardsReady) -> None:
-        """Nothing is missing: the weights are fetched, or their source has answered after all."""
+        """Stop fetching, since the weights have arrived or their source has answered after all."""
         self._stop()
         self._kept = event.fetched_weights
         self._doubts = 0
 
     def doubt(self) -> None:
-        """The parameters differ from those of a replica. Fetched weights may be the cause."""
+        """Ask the replicas again if the parameters differ from theirs, since fetched weights may be the cause."""
         if self._kept and not self._doubting:
             self._doubting = True
             self._doubts = self._doubts + 1
@@ -320,19 +329,19 @@ class WeightFetcher(Part):
             self._stop()
 
     def shards_lost(self) -> None:
-        """The next shards say which weights they have."""
+        """Forget which weights were fetched. The next shards say which ones they have."""
         self._kept = ""
         self._doubting = False
 
     def decided(self, change: DecisionChange) -> None:
-        """The weights of another stage are useless."""
+        """Stop fetching after a change of stage, which makes these weights useless."""
         if change.stage_changed:
             self._stop()
             self._faults.clear()
 
 
 class WeightProvider(Part):
-    """The sending side. The weights are hashed when the first replica asks for them."""
+    """Offers and sends the frozen weights to other replicas. They are hashed when the first one asks."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -382,6 +391,6 @@ class WeightProvider(Part):
             context.send(peer, StateChunk(TransferKind.WEIGHTS, 0, message.chunk), ChunkOf(chunks, message.chunk))
 
     def shards_lost(self) -> None:
-        """The next shards may be of another stage, or have other weights."""
+        """Forget the hashed weights, since the next shards may be of another stage, or have other weights."""
         self._opened = WeightsOpened()
         self._asked.clear()
