@@ -29,7 +29,7 @@ from orchestrator.run.ending.errors import EXIT_CODES, TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
+from orchestrator.telemetry.terminal.status_view import HANDSHAKE
 from orchestrator.tickets.joining.background import comes_back, start_other
 from orchestrator.tickets.joining.process_system import ProcessSystem
 from orchestrator.tickets.joining.role import RunEnded

@@ -121,6 +121,7 @@ from orchestrator.run.preparation.survey import survey
 from orchestrator.run.preparation.unset_choices import with_choices
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.trying_out import show_model_in_use
+from orchestrator.telemetry.driver_outputs import add_driver_outputs
 from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.history import carry_history
 from sharding.extensions import Hook
@@ -288,9 +289,9 @@ class Driver:
         self.is_outlived = living is not None
         """Whether the run goes on without this driver: its participants have left, or it has not taken them over."""
         names = first_participants(config)
-        display = self._kind.display(config, console)
+        add_outputs = functools.partial(add_driver_outputs, display=self._kind.display(config, console))
         self.telemetry = open_telemetry(
-            config, folder, command_line, console, participants=names, record=False, display=display
+            config, folder, command_line, console, participants=names, record=False, add_outputs=add_outputs
         )
 
     def run(self, start: RunConfig, news: Sequence[RunEvent], terminal: int | None) -> int:

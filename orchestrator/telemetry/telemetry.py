@@ -6,17 +6,16 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from rich.console import Console
 
-from actors.interface.status import Event, MeshStatus, ParticipantStatus, RunPhase
+from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
-from actors.run_events.run_end import RunFinished, RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.telemetry.config import TelemetryConfig
@@ -25,23 +24,51 @@ from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_for
+from orchestrator.telemetry.optional_trackers import optional_trackers
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.run_end import RunEnd
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
-from orchestrator.telemetry.sinks.live_page import LivePage, Panel
-from orchestrator.telemetry.sinks.mlflow_sink import MlflowSink
-from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
+from orchestrator.telemetry.sinks.kinds import Page, Panel, ProgressDisplay, Tracker
 from orchestrator.telemetry.sinks.recorder import Recorder
-from orchestrator.telemetry.sinks.tensorboard_sink import TensorBoardSink
-from orchestrator.telemetry.sinks.tracker import TrackerSink
-from orchestrator.telemetry.sinks.wandb_sink import WandbSink
-from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, make_progress
+from orchestrator.telemetry.terminal.line_progress import LineProgress
 from sharding.plan.steering import Change, Steering
 
 log = logging.getLogger("tessera.telemetry")
 
-IN_DOUBT = ("suspect", "dead")
+
+@dataclass(frozen=True)
+class OpenedRun:
+    """What the outputs of a run are made from. The fields are described in `Telemetry.open`."""
+
+    settings: TelemetryConfig
+    report: Report
+    folder: Path
+    resolved_config: Mapping[str, Any]
+    total_steps: int
+    console: Console
+
+    @property
+    def trains(self) -> bool:
+        """Whether the run has steps. One that only serves has none."""
+        return self.total_steps > 0
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the display leaves out the protocol's figures."""
+        return not (self.report.style.announces_page or self.settings.verbose)
+
+
+type AddOutputs = Callable[[Telemetry, OpenedRun], None]
+
+
+def add_line_progress(telemetry: Telemetry, run: OpenedRun) -> None:
+    """Print a line for each step. That needs neither a terminal, nor a port, nor Ray, so any process can do it."""
+    codec = codec_of(run.resolved_config)
+    verbose = run.settings.verbose
+    lines = partial(LineProgress, run.console, run.total_steps, verbose=verbose, codec=codec, is_plain=run.is_plain)
+    telemetry.add_display(lines, run.console)
 
 
 class Telemetry:
@@ -61,7 +88,8 @@ class Telemetry:
         self._delayed: set[str] = set()
         """Outputs whose delay was reported."""
         self._console: Console | None = None
-        self._wandb: WandbSink | None = None
+        self._trackers: list[Tracker] = []
+        """All trackers that were opened, also those that have been closed since."""
         self._finished = False
         self._run_end = RunEnd()
         self._validation = RisingValidation()
@@ -99,9 +127,9 @@ class Telemetry:
         resume: bool = False,
         record: bool = True,
         clock: Callable[[], float] = time.time,
-        display: Callable[[], Sink] | None = None,
+        add_outputs: AddOutputs = add_line_progress,
     ) -> Telemetry:
-        """Open the outputs that the config enables.
+        """Open the report files, the outputs of `add_outputs`, and the optional trackers that the config enables.
 
         Args:
             config: which outputs.
@@ -115,7 +143,7 @@ class Telemetry:
             resume: continue the files in the folder instead of beginning new ones.
             record: open the report files, too. Otherwise `record` does it later.
             clock: Unix time in seconds.
-            display: makes the terminal's display, in place of the one that the config names.
+            add_outputs: opens the display, and what else depends on the process. A driver has `add_driver_outputs`.
         """
         report = Report(
             run_id, command, resolved_config, participants=len(participants), clock=clock, total_steps=total_steps
@@ -123,36 +151,16 @@ class Telemetry:
         telemetry = cls(report, participants, clock=clock)
         if record:
             telemetry.record(folder, resume=resume)
-        is_plain = not (report.style.announces_page or config.verbose)
-        if config.live_page:
-            page = partial(LivePage, report, config.live_page_port)
-            telemetry.add("live page", page if is_plain else lambda: _announced(page(), console))
-        codec = codec_of(resolved_config)
-
-        def progress() -> Sink:
-            verbose = config.verbose
-            return make_progress(
-                config.progress, console, run_id, total_steps, verbose=verbose, codec=codec, is_plain=is_plain
-            )
-
-        telemetry._console = console  # the display tells of the outputs before it
-        telemetry.add("progress", display or progress)
-        if config.ray_metrics:
-            telemetry.add("ray metrics", lambda: RayMetrics(run_id))
-        run = (run_id, folder, resolved_config, total_steps > 0)
-        if config.tensorboard:
-            telemetry.add(TensorBoardSink.name, lambda: TensorBoardSink(config.tensorboard, *run))
-        if config.mlflow:
-            telemetry.add(MlflowSink.name, lambda: MlflowSink(config.mlflow, config.mlflow_experiment, *run))
-        if config.wandb != "disabled":
-            telemetry.add(WandbSink.name, lambda: WandbSink(config.wandb, config.wandb_project, *run))
-            telemetry._wandb = cast("WandbSink | None", telemetry._sinks.get("wandb"))
+        run = OpenedRun(config, report, folder, resolved_config, total_steps, console)
+        add_outputs(telemetry, run)
+        for name, make in optional_trackers(config, run_id, folder, resolved_config, trains=run.trains).items():
+            telemetry.add(name, make)
         return telemetry
 
     @property
     def offline_curves(self) -> str:
         """The arguments of `wandb sync` for this run, once it has ended; empty if there is nothing to upload."""
-        return "" if self._wandb is None else self._wandb.sync_pattern()
+        return " ".join(filter(None, (tracker.sync_pattern() for tracker in self._trackers)))
 
     def record(self, folder: Path, *, resume: bool = False) -> None:
         """Open the report files, unless they are open or the telemetry has ended."""
@@ -163,9 +171,18 @@ class Telemetry:
     def add(self, name: str, make: Callable[[], Sink]) -> None:
         """Open one more output. If that fails, it is disabled like one that raises later."""
         try:
-            self._sinks[name] = make()
+            sink = make()
         except Exception as error:  # telemetry never stops a run
             self._disabled(name, error)
+            return
+        self._sinks[name] = sink
+        if isinstance(sink, Tracker):
+            self._trackers.append(sink)
+
+    def add_display(self, make: Callable[[], Sink], console: Console) -> None:
+        """Open the progress display. While there is none from now on, failures of outputs are printed on `console`."""
+        self._console = console  # not earlier: the display tells of the outputs before it
+        self.add("progress", make)
 
     def phase(self, text: str) -> None:
         """Show what is done before training starts."""
@@ -209,7 +226,7 @@ class Telemetry:
         report = self._report
         if report.newest is not None:
             self.last_commit = report.newest.commit
-        self._each(lambda sink: sink.go_on(report) if isinstance(sink, LineProgress | LiveProgress) else None)
+        self._each(lambda sink: sink.go_on(report) if isinstance(sink, ProgressDisplay) else None)
 
     @property
     def newest(self) -> CommitRecord | None:
@@ -232,12 +249,12 @@ class Telemetry:
     def show_panel(self, panel: Panel) -> None:
         """Add a panel to the live page."""
         self.panel = panel
-        self._each(lambda sink: sink.show_panel(panel) if isinstance(sink, LivePage) else None)
+        self._each(lambda sink: sink.show_panel(panel) if isinstance(sink, Page) else None)
 
     @property
     def page_url(self) -> str:
         """The address of the live page; empty without one."""
-        return next((one.url for one in list(self._sinks.values()) if isinstance(one, LivePage)), "")
+        return next((sink.url for sink in list(self._sinks.values()) if isinstance(sink, Page)), "")
 
     @property
     def awaited(self) -> str:
@@ -320,7 +337,7 @@ class Telemetry:
         recorder = self._sinks.pop("report", None)
         # Trackers come last, and end side by side: they may wait for servers, and a stopped job has only seconds.
         for name, sink in list(self._sinks.items()):
-            if isinstance(sink, TrackerSink):
+            if isinstance(sink, Tracker):
                 sink.begin_closing(outcome)
                 self._sinks[name] = self._sinks.pop(name)
         self._each(lambda sink: sink.close(outcome, failure))
@@ -373,52 +390,5 @@ class Telemetry:
                 self._console.print(f"! {event.sentence}")
 
 
-def _announced(page: LivePage, console: Console) -> LivePage:
-    console.print(f"Live page: {page.url}")
-    return page
-
-
 def _tell(incident: Incident, sink: Sink) -> None:
     sink.incident(incident)
-
-
-# The states of participants while a run ends. Everybody then leaves the mesh, and gossip takes that for faults.
-
-
-class RunEnd:
-    """Takes each status of one start of a run."""
-
-    def __init__(self) -> None:
-        self._is_ending = False
-        self._well: set[str] = set()
-        """Those who were in no doubt before the run began to end."""
-
-    def take_event(self, event: Event) -> None:
-        """Take an event, which may come before a status has it."""
-        self._is_ending |= event.name in (RunStopping.__name__, RunFinished.__name__)
-
-    def leavers(self, last: MeshStatus) -> list[ParticipantStatus]:
-        """Return the contributors as the end leaves them. The last status may be older than their exit."""
-        names = self._well & {one.name for one in last.contributors} if self._is_ending else set()
-        return [replace(one, state="left") for one in last.participants if one.name in names]
-
-    def corrected(self, status: MeshStatus) -> MeshStatus:
-        """Return the status without what only the end of the run has caused."""
-        has_ended = status.phase in (RunPhase.FINISHED, RunPhase.STOPPED)
-        self._is_ending |= has_ended
-        for event in status.events:
-            self.take_event(event)
-        if not self._is_ending:
-            self._well = {one.name for one in status.participants if one.state not in IN_DOUBT}
-            return status
-        contributors = {one.name for one in status.contributors}
-        members = {vote.name for vote in (*status.votes, *status.non_voters)} - contributors
-
-        def state(one: ParticipantStatus) -> str:
-            if has_ended and one.state == "left" and one.name in members:
-                return "active"  # it was a member until the end
-            has_gone_quietly = one.state == "suspect" or (one.state == "dead" and one.name in contributors)
-            return "left" if has_gone_quietly and one.name in self._well else one.state
-
-        participants = tuple(replace(one, state=state(one)) for one in status.participants)
-        return replace(status, participants=participants, away={} if has_ended else status.away)

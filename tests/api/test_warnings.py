@@ -9,7 +9,7 @@ from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
+from orchestrator.telemetry.terminal.status_view import render_status, status_json
 from tessera.testing import simulate
 from tests.api.test_testing import TINY, _own_folder_and_parts  # noqa: F401
 

@@ -12,7 +12,7 @@ from actors.steps.shared import effects
 from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.telemetry.terminal.status_view import render_status
 from sharding.config import AveragingConfig
 from tests.worlds.runtime.numpy_engine import NumpyEngine
 from tests.worlds.runtime.numpy_model import base_spec

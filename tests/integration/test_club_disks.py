@@ -14,7 +14,7 @@ from actors.participant import keeping_driver
 from actors.run_events.participant import StateDropped
 from actors.steps.shared.effects import Notify
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.telemetry.terminal.status_view import render_status
 from orchestrator.testing.process_loop import ProcessKilledError
 from tests.effort import by_effort
 from tests.worlds.runtime.club import ClubWorld, club_spec

@@ -29,6 +29,7 @@ EXTENSIONS = (
     "orchestrator.readers",
     "orchestrator.slurm",
     "orchestrator.tickets",
+    "orchestrator.trackers",
     "orchestrator.trustees",
     "sharding.compression",
     "sharding.generation",

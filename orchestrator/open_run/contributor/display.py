@@ -25,7 +25,7 @@ from actors.steps.shared.suspensions import suspensions_in
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.telemetry.format.text import count, shorten, size
 from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.terminal.progress import incident_line, traceback_lines
+from orchestrator.telemetry.terminal.lines import incident_line, traceback_lines
 
 STANDING = "standing.json"
 """The file in a contributor's folder with the door's newest word on her credit."""

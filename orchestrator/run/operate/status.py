@@ -28,7 +28,7 @@ from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting
 from orchestrator.run.local.orphans import command_settings
 from orchestrator.run.monitoring.standstills import as_of_now, combined
 from orchestrator.telemetry.incidents.incident import about
-from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
+from orchestrator.telemetry.terminal.status_view import render_status, status_json
 from sharding.extensions import Hook
 
 WATCH_INTERVAL_S = 1.0

@@ -29,8 +29,7 @@ from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.sample_record import SampleRecord
 from orchestrator.telemetry.records.run_records import records_class
 from orchestrator.telemetry.report.set_losses import reported_scores
-from orchestrator.telemetry.sinks.base import Sink
-from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.telemetry.telemetry import AddOutputs, Telemetry, add_line_progress
 
 LIBRARY_LOG = "libraries.log"
 """The file in the report's folder with what Ray and other libraries of the driver print."""
@@ -121,7 +120,7 @@ def open_telemetry(
     resume: bool = False,
     record: bool = True,
     clock: Callable[[], float] = time.time,
-    display: Callable[[], Sink] | None = None,
+    add_outputs: AddOutputs = add_line_progress,
 ) -> Telemetry:
     """Open the telemetry of a run, or of its reference. See `Telemetry.open` for the keyword arguments."""
     telemetry = Telemetry.open(
@@ -136,7 +135,7 @@ def open_telemetry(
         resume=resume,
         record=record,
         clock=clock,
-        display=display,
+        add_outputs=add_outputs,
     )
     telemetry.steering = config.steering
     return telemetry
@@ -158,15 +157,8 @@ class ReportOpener:
 
     def __call__(self) -> ReportSink:
         """Open the report in this process and continue what is there. Raises OSError if that fails."""
-        quiet = dataclasses.replace(
-            self.config.telemetry,
-            wandb="disabled",
-            tensorboard="",
-            mlflow="",
-            progress="lines",
-            ray_metrics=False,
-            live_page=False,
-        )
+        # The next driver takes the missed steps from the journal, and logs them to the trackers.
+        quiet = dataclasses.replace(self.config.telemetry, tensorboard="", mlflow="")
         config = dataclasses.replace(self.config, telemetry=quiet)
         telemetry = open_telemetry(
             config,

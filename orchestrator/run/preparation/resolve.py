@@ -71,7 +71,7 @@ from orchestrator.run.preparation.start_notes import (
     settings_that_methods_ignore,
 )
 from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
-from orchestrator.telemetry.tracker_checks import check_trackers
+from orchestrator.telemetry.optional_trackers import check_trackers
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.columns import columns_of
 

@@ -36,6 +36,7 @@ from orchestrator.run.reference.live_source import REFERENCE_SOURCE, SourceEnded
 from orchestrator.run.reference.local_steps import run_local_steps
 from orchestrator.run.reference.routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
 from orchestrator.run.reference.training import ReferenceStep, Steered, run_reference
+from orchestrator.telemetry.driver_outputs import add_driver_outputs
 from orchestrator.telemetry.telemetry import Telemetry
 from sharding.limits import allowed_cores
 from sharding.plan.steering import Steering
@@ -74,7 +75,7 @@ def run_reference_command(
     check_report_folder(folder)
     write_in_background(console)
     with others_write_to(folder / LIBRARY_LOG):
-        telemetry = open_telemetry(config, folder, command_line, console)
+        telemetry = open_telemetry(config, folder, command_line, console, add_outputs=add_driver_outputs)
         if watch is not None:
             watch(config, folder, telemetry)
         for event in news:

@@ -1,1 +1,1 @@
-"""Telemetry outputs: report files, Ray metrics, wandb, TensorBoard and MLflow."""
+"""Telemetry outputs: the report files, the live page, Ray metrics and wandb."""

@@ -8,7 +8,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Protocol
 
 from aiohttp import web
 
@@ -19,6 +18,7 @@ from orchestrator.environment.output.page_serving import loop_in_thread, serving
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.sinks.kinds import Page, Panel
 
 HOSTS = ("127.0.0.1", "localhost")
 """Names under which the page may be asked for. With any other name, a web site could read it through the browser."""
@@ -31,16 +31,6 @@ LAST_PAGE_S = 2.0
 """The time that the end of a run gives open tabs to take the last page."""
 MAX_TABS = 64
 """Further ones only poll."""
-
-
-class Panel(Protocol):
-    """A part that an extension adds to the live page, with the requests that its script makes."""
-
-    def content(self) -> tuple[str, str]:
-        """Return its HTML and its script."""
-
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        """Answer a request for any path but that of the page, in the server's thread. It checks who is asking."""
 
 
 class PageServer:
@@ -132,7 +122,7 @@ def _check_reader(request: web.Request) -> None:
         raise web.HTTPForbidden(text="Only the account that started the run sees its page.")
 
 
-class LivePage:
+class LivePage(Page):
     """Serves the page at `url`. It is made in the thread that reports the run, and only if somebody looks at it.
 
     Args:

@@ -7,7 +7,7 @@ import logging
 import queue
 import threading
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +23,7 @@ from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError
 from orchestrator.telemetry.sinks.curves import Curves, curves_path, digest, read_curves, write_curves
 from orchestrator.telemetry.sinks.figures import Figures, change_values, evaluation_values, line_values, values
+from orchestrator.telemetry.sinks.kinds import Tracker
 from orchestrator.telemetry.sinks.step_log import StepLog, has_journaled_steps
 
 log = logging.getLogger("tessera.telemetry")
@@ -45,7 +46,7 @@ class _Row:
     era: int = 0
 
 
-class TrackerSink(ABC):
+class TrackerSink(Tracker):
     """Logs to an experiment tracker from a daemon thread behind a bounded queue, so that it cannot delay the run.
 
     A run that resumes in its checkpoint folder, or joins again, continues the curves. After a failure, the thread
@@ -147,7 +148,7 @@ class TrackerSink(ABC):
         except queue.Full:
             self._dropped += 1
 
-    def phase(self, text: str) -> None:  # noqa: B027
+    def phase(self, text: str) -> None:
         """Log nothing."""
 
     def event(self, event: Event) -> None:
@@ -156,7 +157,7 @@ class TrackerSink(ABC):
         if event.name == Evaluated.__name__:
             self._log(evaluation_values(event))
 
-    def incident(self, incident: Incident) -> None:  # noqa: B027
+    def incident(self, incident: Incident) -> None:
         """Log nothing."""
 
     def status(self, status: MeshStatus) -> None:

@@ -10,7 +10,7 @@ from rich.console import Console
 from actors.interface.status import Cause, Standstill
 from orchestrator.run.monitoring.standstills import StandstillLog
 from orchestrator.run.operate import status as command
-from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
+from orchestrator.telemetry.terminal.status_view import render_status, status_json
 from tests.orchestrator.telemetry import runs
 
 WORK = Standstill(70.0, Cause.MEMBER, "no vote of ben")

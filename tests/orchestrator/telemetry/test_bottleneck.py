@@ -16,8 +16,8 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
 from orchestrator.telemetry.profile.run_profile import RunProfile, time_shares
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.terminal.mesh_map import render_status
-from orchestrator.telemetry.terminal.progress import LineProgress
+from orchestrator.telemetry.terminal.line_progress import LineProgress
+from orchestrator.telemetry.terminal.status_view import render_status
 from tests.orchestrator.telemetry.runs import commits, participants, status
 
 STAGES = {"a0": 0, "b0": 0, "a1": 1, "b1": 1, "a2": 2, "b2": 2}

@@ -10,7 +10,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.incidents.log import LongPause
 from orchestrator.telemetry.page.timeline import tone
-from orchestrator.telemetry.terminal.mesh_map import render_status, vote_lines
+from orchestrator.telemetry.terminal.status_view import render_status, vote_lines
 from tests.orchestrator.telemetry.runs import participants, status
 
 

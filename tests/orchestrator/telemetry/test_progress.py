@@ -20,9 +20,11 @@ from actors.steps.consensus.commit_record import LocalSteps
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.standard_streams import others_write_to
 from orchestrator.telemetry.incidents.incident import Notice
-from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
-from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, boundary_text, make_progress
+from orchestrator.telemetry.terminal.line_progress import LineProgress
+from orchestrator.telemetry.terminal.live_progress import LiveProgress, boundary_text
+from orchestrator.telemetry.terminal.progress import make_progress
 from orchestrator.telemetry.terminal.progress_stats import ProgressStats
+from orchestrator.telemetry.terminal.status_view import render_status, status_json
 from sharding.plan.named_sums import EXPERT_LOAD
 from tests.orchestrator.telemetry import runs
 

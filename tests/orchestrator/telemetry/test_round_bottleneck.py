@@ -6,7 +6,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import StepProfile
-from orchestrator.telemetry.terminal.mesh_map import profile_lines
+from orchestrator.telemetry.terminal.status_view import profile_lines
 from tests.actors.steps.support.builders import commit_record
 
 HOME = StepProfile(100.0, forward=10.0, flops=1.0, up_bytes_per_s=1e7, sending=10.0, receiving=10.0)

@@ -27,6 +27,7 @@ from checkpoint.storage.retry import RetryPolicy
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import read_journal
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.driver_outputs import add_driver_outputs
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks import ray_metrics, tracker, wandb_sink
@@ -77,6 +78,7 @@ def open_telemetry(folder: Path, config: TelemetryConfig = QUIET, **more: Any) -
         command="train",
         total_steps=3,
         console=PlainConsole(file=io.StringIO()),
+        add_outputs=add_driver_outputs,
         **more,
     )
 

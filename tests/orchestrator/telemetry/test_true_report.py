@@ -17,7 +17,7 @@ from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.run_profile import status_bottleneck
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.telemetry.terminal.progress import LineProgress
+from orchestrator.telemetry.terminal.line_progress import LineProgress
 from tests.orchestrator.telemetry import runs
 from tests.orchestrator.telemetry.test_bottleneck import found, profile
 from tests.orchestrator.telemetry.test_html import read

@@ -23,8 +23,10 @@ from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.telemetry.terminal.mesh_map import render_status
-from orchestrator.telemetry.terminal.progress import CALM_WAIT, LineProgress, LiveProgress
+from orchestrator.telemetry.terminal.line_progress import LineProgress
+from orchestrator.telemetry.terminal.live_progress import LiveProgress
+from orchestrator.telemetry.terminal.status_view import render_status
+from orchestrator.telemetry.terminal.wait import CALM_WAIT
 from tests.orchestrator.telemetry import runs
 from tests.orchestrator.telemetry.test_incidents import back, dead, told
 

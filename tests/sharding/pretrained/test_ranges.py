@@ -15,7 +15,7 @@ from actors.shards import stage_weights
 from benchmarks.large.shapes import write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.telemetry.terminal.progress import WeightBars
+from orchestrator.telemetry.terminal.live_progress import WeightBars
 from sharding.config import ModelConfig
 from sharding.plan.partition import partition, whole_stage
 from sharding.pretrained import retries

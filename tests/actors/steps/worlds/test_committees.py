@@ -18,7 +18,7 @@ from actors.steps.shared import events
 from actors.steps.shared.effects import DecisionTaken, Send
 from orchestrator.ledger.proofs.proven_run import DecisionChain
 from orchestrator.run.operate.remove_voters import lost_voters
-from orchestrator.telemetry.terminal.mesh_map import vote_lines
+from orchestrator.telemetry.terminal.status_view import vote_lines
 from orchestrator.testing.faults import WorldFault
 from tests.effort import by_effort
 from tests.worlds.committee import seeds as committee_seeds

@@ -22,6 +22,7 @@ from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
 from orchestrator.run.participants.report import open_telemetry, report_folder
+from orchestrator.telemetry.driver_outputs import add_driver_outputs
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.shares.test_shares import served
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, credit, edit
@@ -57,7 +58,7 @@ class Machine:
     def drive(self, first, last, *, resume=True, genesis=None, killed=False):
         """See these slots, and return what is printed. A driver that is `killed` does not write its last report."""
         console = PlainConsole(file=io.StringIO(), width=200)
-        telemetry = open_telemetry(self.config, self.folder, "", console, resume=resume)
+        telemetry = open_telemetry(self.config, self.folder, "", console, resume=resume, add_outputs=add_driver_outputs)
         telemetry.begin(genesis or self.run.genesis)
         missed = MissedRecords(self.config, telemetry.recovered)
         missed.look()

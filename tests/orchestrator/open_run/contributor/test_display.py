@@ -18,7 +18,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.contributor.display import LINE_S, ContributorDisplay, Standing, activity, standing_line
 from orchestrator.open_run.public_page.publisher import _stages
 from orchestrator.telemetry.incidents.incident import Notice
-from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.telemetry.terminal.status_view import render_status
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.open_run.admission.test_service import status_of
 

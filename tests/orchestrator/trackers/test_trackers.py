@@ -17,12 +17,12 @@ from actors.interface.status import Event
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.telemetry import tracker_checks
 from orchestrator.telemetry.config import TelemetryConfig
-from orchestrator.telemetry.sinks import tensorboard_sink, tracker
-from orchestrator.telemetry.sinks.mlflow_sink import MlflowSink
-from orchestrator.telemetry.sinks.tensorboard_sink import TensorBoardSink
+from orchestrator.telemetry.sinks import tracker
 from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.trackers import tensorboard_sink, tracker_checks
+from orchestrator.trackers.mlflow_sink import MlflowSink
+from orchestrator.trackers.tensorboard_sink import TensorBoardSink
 from tests.orchestrator.telemetry import runs
 from tests.orchestrator.telemetry.test_wandb_steps import write
 from tests.trackers import mlflow_client, mlflow_curves, tensorboard_curves
@@ -235,7 +235,7 @@ def refuse(event, arguments):
         raise OSError("no network")
 
 sys.addaudithook(refuse)
-from orchestrator.telemetry.sinks.mlflow_sink import MlflowSink
+from orchestrator.trackers.mlflow_sink import MlflowSink
 from tests.orchestrator.telemetry import runs
 
 sink = MlflowSink("store", "tessera", "a", Path("outputs/a"), {})
