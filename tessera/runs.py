@@ -71,10 +71,10 @@ def run(
             orphan.prepare_connection()
         if starts_cluster:
             use_token()
-        from orchestrator.run import driver
+        from orchestrator.run import starting
 
         with sigterm_raises(), kept_awake(console.print) if is_local else contextlib.nullcontext():
-            code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
+            code = starting.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
     watcher.end(code)
     return code
 

@@ -1,6 +1,6 @@
 """Carries out a run, from a loaded config to its report.
 
-`tessera train` calls `tessera/runs.py`, which calls `driver.py`. The driver then goes through these folders in order:
+`tessera train` calls `tessera/runs.py`, which calls `starting.py` and `driver.py`. They use these folders in order:
 
     preparation/    fills in what the data and the pretrained model decide
     checkpoints/    chooses and claims the store, and the checkpoint to resume from

@@ -3,8 +3,7 @@
 The participants train by themselves. The driver observes them and replaces lost ones. It ends what it started, however
 it ends itself.
 
-The file reads in the order of a run: `run` and `_start` resolve the config and claim the run's places, and `Driver.run`
-connects to Ray, launches, watches and ends.
+`starting.py` makes the driver. This file reads in the order of a run: connect to Ray, launch, watch and end.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import (
     CheckpointSkipped,
-    DriverAttached,
     LaunchedRecomputing,
     LaunchRepeated,
     StartedByJob,
@@ -44,19 +42,14 @@ from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.seals.sealed_run import readers
-from orchestrator.config.extension import involves_others
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
-from orchestrator.run.attach import LivingSite, find_living_site
+from orchestrator.run.attach import LivingSite
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
-from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
-from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_run_id
-from orchestrator.run.checkpoints.store_choice import with_store
-from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
+from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
+from orchestrator.run.checkpoints.resume import resumed_loss
 from orchestrator.run.cluster.address import ClusterUnreachableError
-from orchestrator.run.cluster.connection import connect_driver, connect_with_project, disconnect, is_cluster_gone
+from orchestrator.run.cluster.connection import connect_driver, disconnect, is_cluster_gone
 from orchestrator.run.cluster.memory_check import RecomputingNeededError, recomputing
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.elastic.restart import Restarts, resolved_again
@@ -78,15 +71,14 @@ from orchestrator.run.ending.interrupts import (
 )
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.features.choice import features_of
-from orchestrator.run.features.extension import RUN_EXTENSIONS, kind_of_site
+from orchestrator.run.features.extension import kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.batch_job import BATCH_SETTING
 from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
-from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
-from orchestrator.run.local.run_claim import claim_name, claimed_run
-from orchestrator.run.mirror.collecting import collect_before_start, collect_checkpoints
+from orchestrator.run.local.run_claim import claim_name
+from orchestrator.run.mirror.collecting import collect_checkpoints
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.monitoring.scenario import DriverFaults, ScheduledChurn
 from orchestrator.run.participants.launcher import (
@@ -103,9 +95,6 @@ from orchestrator.run.participants.renewals import PeriodicRenewal
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     ReportOpener,
-    Watch,
-    check_not_finished,
-    check_report_folder,
     continues_report,
     open_telemetry,
     record_samples,
@@ -114,11 +103,6 @@ from orchestrator.run.participants.report import (
     show_scores,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
-from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
-from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.run.preparation.snapshot_room import tell_of_missing_copies
-from orchestrator.run.preparation.survey import survey
-from orchestrator.run.preparation.unset_choices import with_choices
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.driver_outputs import add_driver_outputs
@@ -135,117 +119,10 @@ EXPECTED_ERRORS = (*EXPLAINED_ERRORS, ray.exceptions.RayError, OSError)
 _JOB_CLUSTER: Hook[Callable[..., LocalCluster]] = Hook("orchestrator", "job_cluster", "SlurmCluster")
 
 
-def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
-    """Train and return the exit code. If the driver of the same command has died, attach to its participants.
-
-    Args:
-        config: of the run.
-        command_line: for the report.
-        local: start a local Ray cluster instead of connecting to one.
-        console: for progress and the final lines.
-        watch: called once the run has its telemetry.
-
-    Raises ValueError for a config that cannot be used, or if the run is already under way.
-    """
-    note = orphaned_run(config)
-    living = None if note is None else find_living_site(note, config, connect_with_project)
-    if living is not None:
-        return _attach(config, living, command_line, console, watch)
-    try:
-        return _start(config, command_line, local, console, watch)
-    except AlreadyFinishedError as error:
-        repeating = [extension for extension in RUN_EXTENSIONS.all() if extension.repeats_job(config)]
-        if not (submission_id() and repeating):
-            raise
-        # The job is repeated until it succeeds, and the run may have finished between two attempts.
-        console.print(f"There is nothing left to train. {error}")
-        for extension in repeating:
-            extension.found_finished(config, console)
-        return EXIT_CODES["finished"]
-
-
-def _start(config: RunConfig, command_line: str, local: bool, console: Console, watch: Watch | None) -> int:
-    """Begin or resume a run, and return the exit code."""
-    say = console.print
-    settings = command_settings(config)
-    news: list[RunEvent] = []
-    kind = kind_of_site(config)
-    is_quiet = not (kind.needs_warnings or config.telemetry.verbose)
-    is_named = bool(config.run_id)
-    is_named_by_job = config.ray.address == SLURM and not is_named
-    config = resolve_config(config, None if is_quiet else console, news.append)
-    if not local and (finished := collect_before_start(config, say)):
-        say(f"There is nothing left to train. The finished model is in {finished}.")
-        return EXIT_CODES["finished"]
-    config = with_store(config, say, is_named=is_named, has_own_cluster=local)
-    if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
-        config = dataclasses.replace(config, run_id=resumed_run_id(config) or config.run_id)
-    config = with_choices(config, functools.partial(survey, config, starts_cluster=local), say)
-    if not local and is_supervised(config, has_own_cluster=False):
-        tell_of_missing_copies(config, say)
-    start = resolve_checkpoint(config, news.append, say=say)
-    config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
-    if local:
-        check_libraries(config)
-    if local and config.site.starts_all and (config.model.lora_rank or start.checkpoint.resumed is None):
-        fetch_weights(config, console)
-    folder = report_folder(config)
-    driver: Driver | None = None
-    earlier = earlier_runs(start)
-    with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
-        if kind.refuses_finished_run:
-            check_not_finished(config, folder)
-        check_report_folder(folder)
-        if config.site.chooses_start and involves_others(start):
-            say(readers(start.checkpoint))
-        delete_dead_runs(earlier)
-        with _library_log(folder, console) as terminal:
-            driver = Driver(config, folder, command_line, console, settings)
-            if watch is not None:
-                watch(config, folder, driver.telemetry)
-            code = driver.run(start, news, terminal if local else None)
-        return _without_log_if_finished(code, folder)
-
-
-def _attach(given: RunConfig, living: LivingSite, command_line: str, console: Console, watch: Watch | None) -> int:
-    """Take the place of a dead driver, and return the exit code. Raises ConfigError if another one was faster."""
-    start = living.config
-    asked = given.checkpoint
-    # As for a first driver, `config` names a checkpoint only if the user has. Trustees ask who has chosen it.
-    named = dataclasses.replace(
-        start.checkpoint, resume_timeline=asked.resume_timeline, resume_commit=asked.resume_commit
-    )
-    config = dataclasses.replace(start, checkpoint=named)
-    folder = report_folder(config)
-    driver: Driver | None = None
-    with (
-        claimed_run(config, folder, attaches=True),
-        continued_claim(start, lambda: driver is None or driver.is_outlived),
-    ):
-        check_report_folder(folder)
-        with _library_log(folder, console):
-            driver = Driver(config, folder, command_line, console, living.note.settings, living)
-            if watch is not None:
-                watch(config, folder, driver.telemetry)
-            code = driver.run(start, [DriverAttached(len(living.participants))], None)
-        return _without_log_if_finished(code, folder)
-
-
-def _library_log(folder: Path, console: Console) -> contextlib.AbstractContextManager[int]:
-    write_in_background(console)
-    return others_write_to(folder / LIBRARY_LOG)
-
-
-def _without_log_if_finished(code: int, folder: Path) -> int:
-    if code == EXIT_CODES["finished"]:
-        (folder / LIBRARY_LOG).unlink(missing_ok=True)
-    return code
-
-
 class Driver:
     """Launches this site's participants on Ray, watches them until the run ends here, and writes the report.
 
-    The function `run` makes one for each run, after it has claimed the run's id, report folder and store, and calls
+    `starting.run` makes one for each run, after it has claimed the run's id, report folder and store, and calls
     `Driver.run` once. The driver takes no part in a step, so the participants go on if it is killed. If it ends in any
     other way, it ends the participants and the local cluster that it has started, unless the user has chosen to detach
     or `ray job stop` leaves too little time for the last checkpoint.

@@ -9,8 +9,8 @@ SCREEN = 40
 
 
 def test_the_driver_asks_for_neither_clubs_nor_contributors():
-    tree = modules()["orchestrator.run.driver"].tree
-    names = {getattr(node, field, None) or "" for node in ast.walk(tree) for field in ("id", "attr", "name", "module")}
+    nodes = [node for name in ("starting", "driver") for node in ast.walk(modules()[f"orchestrator.run.{name}"].tree)]
+    names = {getattr(node, field, None) or "" for node in nodes for field in ("id", "attr", "name", "module")}
     assert "features_of" in names
     assert [
         name for name in names if re.search("hosted|hosting|club|contributor|hands_over|reserved", name, re.IGNORECASE)

@@ -130,7 +130,7 @@ def test_membership_draws_only_from_the_generator_it_was_given() -> None:
     [
         ("orchestrator.cli.main", {"orchestrator.config.run_config", "numpy", "ray"}),
         (
-            "orchestrator.run.driver",
+            "orchestrator.run.starting",
             {"actors.steps.protocol", "actors.transport.tcp", "orchestrator.planning.run_plan"},
         ),
     ],

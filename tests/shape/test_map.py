@@ -39,7 +39,7 @@ def test_it_has_each_extension_of_a_participant_and_each_folder_of_the_actors():
 
 @pytest.mark.slow
 def test_the_driver_and_a_participant_import_nothing_that_a_reader_may_skip():
-    code = "import sys, orchestrator.run.driver, actors.participant.mesh_actor; print(*sys.modules)"
+    code = "import sys, orchestrator.run.starting, actors.participant.mesh_actor; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
     assert "orchestrator.run" in modules
     assert set(modules) & {*EXTENSIONS, "orchestrator.cli", "orchestrator.testing"} == set()

@@ -41,7 +41,7 @@ MODULES = (
         "actors.participant.process",
         "orchestrator.cli.main",
         "orchestrator.club.operate.trustee_actions",
-        "orchestrator.run.driver",
+        "orchestrator.run.starting",
     ),
     *(
         "orchestrator.tickets.operate.join",

@@ -17,7 +17,7 @@ from orchestrator.artifacts import checkpoint_list as checkpoints
 from orchestrator.cli.main import argument_parser, main
 from orchestrator.cli.overview import subcommands
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run import driver
+from orchestrator.run import starting
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMANDS = list(subcommands(argument_parser()))
@@ -129,7 +129,7 @@ def test_ctrl_c_ends_a_command_without_a_traceback(monkeypatch: pytest.MonkeyPat
 def test_train_refuses_to_emulate_slow_connections_unless_it_is_allowed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "run", lambda *_, **__: 0)
+    monkeypatch.setattr(starting, "run", lambda *_, **__: 0)
     assert main(["train", "--config", QUICKSTART]) == 2
     assert capsys.readouterr().err.startswith("tessera: emulate.up_mbps would slow down real training. ")
     assert main(["train", "--config", QUICKSTART, "emulate.allow=true"]) == 0

@@ -12,7 +12,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.open_run import door_and_page as door
 from orchestrator.open_run.public_page.health import read_summary
-from orchestrator.run import attach, driver
+from orchestrator.run import attach, driver, starting
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.active_runs import ActiveRun
@@ -86,7 +86,7 @@ def test_a_driver_that_does_not_take_over_leaves_the_run_as_it_is(note, tmp_path
     claim.parent.mkdir(parents=True)
     claim.touch()
     participant = Participant()
-    monkeypatch.setattr(driver, "find_living_site", lambda *_: attach.LivingSite(note, running, (participant,), None))
+    monkeypatch.setattr(starting, "find_living_site", lambda *_: attach.LivingSite(note, running, (participant,), None))
     assert scene.start() == (130 if is_interrupted else 1)
     assert not (participant.killed or participant.cleaned or participant.stops or scene.launched)
     assert path.exists() and claim.exists()
@@ -114,7 +114,7 @@ def test_only_a_stop_by_the_owner_is_a_successful_job(monkeypatch, is_job, has_s
 def test_the_repeated_job_of_an_open_run_that_has_finished_succeeds(tmp_path, monkeypatch, is_job, is_open):
     scene = Scene(tmp_path, monkeypatch)
     monkeypatch.setenv(DESCRIPTION, json.dumps({"metadata": {"job_submission_id": "night"}}) if is_job else "")
-    monkeypatch.setattr(driver, "resolve_checkpoint", raises(AlreadyFinishedError("It has finished.")))
+    monkeypatch.setattr(starting, "resolve_checkpoint", raises(AlreadyFinishedError("It has finished.")))
     with contextlib.closing(OpenRun(tmp_path)) as run:
         run.train(2)
         run.publish()

@@ -31,7 +31,7 @@ from orchestrator.club import driver_features
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run import driver, site_ending
+from orchestrator.run import driver, site_ending, starting
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
 from orchestrator.run.features import choice
@@ -102,13 +102,13 @@ class Scene:
         monkeypatch.setattr(launcher, "ray", driver.ray)
         monkeypatch.setattr(driver, "is_supervised", lambda *_, **__: False)
         monkeypatch.setattr(driver, "connect_driver", lambda *_, **__: None)
-        monkeypatch.setattr(driver, "collect_before_start", lambda *_: None)
+        monkeypatch.setattr(starting, "collect_before_start", lambda *_: None)
         monkeypatch.setattr("orchestrator.tickets.site_tickets.check_site_keeps_model", lambda config: None)
         monkeypatch.setattr(choice, "may_keep_on_nodes", lambda config: False)
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)
         monkeypatch.setattr(driver, "check_unused", lambda config: None)
-        monkeypatch.setattr(driver, "resolve_config", lambda config, *_: config)
+        monkeypatch.setattr(starting, "resolve_config", lambda config, *_: config)
         monkeypatch.setattr(driver, "RunMonitor", self._monitor)
 
     def _monitor(self, *_: object, **options: object) -> object:
@@ -133,7 +133,7 @@ class Scene:
         """Return the exit code."""
         config = load(None, [f"telemetry.output={self.folder}", "run_id=x", "telemetry.wandb=disabled",
                              "telemetry.ray_metrics=false", "model.vocab_size=256", *settings])  # fmt: skip
-        return driver.run(config, "tessera simulate", local=local, console=self.console)
+        return starting.run(config, "tessera simulate", local=local, console=self.console)
 
     def run(self, *settings: str, local: bool = False) -> tuple[int, dict[str, Any]]:
         """Return the exit code and the totals of the report."""

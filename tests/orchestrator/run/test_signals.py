@@ -67,7 +67,7 @@ def test_an_actor_outlives_these_signals_without_passing_a_block_on():
 
 ASKS_RAY = "from ray._private import auto_init_hook; print(auto_init_hook.enable_auto_connect)"
 COMMAND = "import sys; from orchestrator.__main__ import main; sys.argv[1:] = ['config', 'run_id']; main()"
-PROGRAM = "import tessera, tessera.runs, orchestrator.run.driver"
+PROGRAM = "import tessera, tessera.runs, orchestrator.run.starting"
 
 
 @pytest.mark.slow

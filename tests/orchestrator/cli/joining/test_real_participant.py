@@ -12,7 +12,7 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run import driver
+from orchestrator.run import starting
 from orchestrator.run.doctor.finding import Finding, Level
 from orchestrator.run.doctor.greeting import Greeter
 from tests.actors.transport.gossip.gossiping import talkers
@@ -69,7 +69,7 @@ def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_wo
         started.append(config)
         return 0
 
-    monkeypatch.setattr(driver, "run", run)
+    monkeypatch.setattr(starting, "run", run)
 
     async def joined() -> int:
         async with talkers(tmp_path, "ann", owner=owner) as [ann]:

@@ -23,7 +23,7 @@ from orchestrator.config.loading import as_yaml
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run import driver
+from orchestrator.run import starting
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
@@ -303,8 +303,8 @@ def test_a_kept_model_that_is_damaged_is_named():
 
 def test_the_command_of_a_finished_run_succeeds_without_training(monkeypatch):
     start(OWN).train(100)
-    monkeypatch.setattr(driver, "resolve_config", lambda config, *outputs: config)
-    monkeypatch.setattr(driver, "Driver", lambda *given: pytest.fail("it trains"))
+    monkeypatch.setattr(starting, "resolve_config", lambda config, *outputs: config)
+    monkeypatch.setattr(starting, "Driver", lambda *given: pytest.fail("it trains"))
     console = PlainConsole(file=io.StringIO())
     assert runs.run_command("train", configured(OWN), "tessera train", console) == 0
     assert "There is nothing left to train" in console.file.getvalue()
