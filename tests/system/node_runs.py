@@ -59,11 +59,11 @@ class NodeRun:
         self._is_job = project is not None
         self._log = output.parent / "train.log"
         where = [f"telemetry.output={output}", f"run_id={RUN}"]
-        command = [sys.executable, "-m", "orchestrator", "train", *training, *PACE, *where, *settings]
+        command = [cluster.python, "-m", "orchestrator", "train", *training, *PACE, *where, *settings]
         if project is None:
             command.append(f"ray.address={cluster.address}")
         else:
-            ray = Path(sys.executable).with_name("ray")
+            ray = Path(cluster.python).with_name("ray")
             command = [ray, "job", "submit", "--address", cluster.url, "--working-dir", project, "--", *command]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log, text=True)

@@ -1,4 +1,4 @@
-"""Without the extensions' folders, a simulation and a Ray job still train, save, resume and export."""
+"""Without the extensions' folders, runs still train, save, resume and export, and a Ray job survives a lost node."""
 
 import json
 import os
@@ -14,11 +14,12 @@ from pathlib import Path
 import pytest
 from safetensors import safe_open
 
+from benchmarks.testbed.nodes import ray_nodes
 from tests.shape.extensions import EXTENSIONS
 from tests.shape.modules import PACKAGES
 from tests.system.conftest import HANGS_S, ROOT, SMALL, committed_steps
+from tests.system.node_runs import RUN, node_run
 from tests.system.runs import good
-from tests.system.test_ray_job import started_head
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
@@ -37,11 +38,11 @@ class Core:
     sources: Path
     programs: Path
 
-    def run(self, program, *arguments, code=0):
+    def run(self, program, *arguments, code=0, environment=None):
         """Run a program in the sources, and return what it has printed."""
         command = [self.programs / program, *arguments]
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "timeout": HANGS_S}
-        done = subprocess.run(command, cwd=self.sources, check=False, **options)
+        done = subprocess.run(command, cwd=self.sources, env=environment, check=False, **options)
         assert done.returncode == code, done.stdout
         return done.stdout
 
@@ -97,12 +98,38 @@ def test_a_simulation_trains_saves_resumes_and_exports(core, tmp_path):
     check_journey(tmp_path)
 
 
-def test_a_ray_job_trains_saves_resumes_and_exports(core, tmp_path, monkeypatch):
+@pytest.fixture
+def job_cluster(core, tmp_path):
+    """A head with a job server. Its nodes have the core's sources, and the test bed that starts them."""
+    testbed = tmp_path / "testbed"
+    testbed.mkdir()
+    (testbed / "benchmarks").symlink_to(ROOT / "benchmarks")
+    variables = {"PYTHONPATH": f"{core.sources}{os.pathsep}{testbed}"}
+    python = str(core.programs / "python")
+    with ray_nodes(tmp_path / "cluster", dashboard=True, variables=variables, python=python) as started:
+        yield started
+
+
+def test_a_ray_job_trains_saves_resumes_exports_and_loses_a_node(core, job_cluster, tmp_path):
+    nodes = [job_cluster.add(), job_cluster.add()]
     script = "".join(f"{shlex.join(['python', *arguments])}\n" for arguments in journey("train", tmp_path))
     (core.sources / "journey.sh").write_text(script)
-    with started_head(str(core.programs / "ray"), monkeypatch) as head:
-        core.run("ray", "job", "submit", "--address", head.url, "--working-dir", ".", "--", "sh", "-e", "journey.sh")
+    submit = ["job", "submit", "--address", job_cluster.url, "--working-dir", ".", "--", "sh", "-e", "journey.sh"]
+    core.run("ray", *submit, environment=job_cluster.environment)
     check_journey(tmp_path)
+
+    # A node has one CPU, so each of the two gets one replica.
+    with node_run(job_cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=2", project=core.sources) as run:
+        replicas = run.trains_with(2)
+        nodes[0].kill()
+        assert run.trains_with(1) < replicas
+        stop = ["-m", "orchestrator", "stop", RUN, "--address", job_cluster.address]
+        core.run("python", *stop, environment=job_cluster.environment)
+        assert run.process.wait(HANGS_S) == 0
+        assert not run.events("RunRestarted")
+    report = json.loads((run.output / RUN / "report.json").read_text())
+    assert [step["step"] for step in report["steps"]] == list(range(len(report["steps"])))
+    assert report["totals"]["steps_lost"] == 0
 
 
 @pytest.mark.parametrize("setting", ["serve.while_training=true", "public.page=page", "mesh.rendezvous=addresses"])
