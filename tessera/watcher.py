@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from actors.interface.status import Event as ReportedEvent
 from actors.interface.status import MeshStatus
 from actors.run_events.checkpoints import CheckpointCompleted
-from actors.run_events.driver import CheckpointSkipped
+from actors.run_events.resuming import CheckpointSkipped
 from actors.run_events.run_end import RunHandedOver
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids, inspect

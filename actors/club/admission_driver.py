@@ -7,11 +7,11 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from actors.club.events import AdmissionAwaited
 from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import ParticipantExtension, ParticipantParts
 from actors.run_events.base import RunEvent
-from actors.run_events.shares import AdmissionAwaited
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.shared import events
 from actors.steps.shared.setup import StepSetup

@@ -12,9 +12,9 @@ import random
 import time
 from collections.abc import Callable, Sequence
 
+from actors.discovery.events import RendezvousUnusable
 from actors.messaging.gossip_driver import GossipDriver
 from actors.run_events.base import RunEvent
-from actors.run_events.participant import RendezvousUnusable
 from actors.transport.connections.address import split_address
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from actors.inference.events import PublishedNotLoaded
 from actors.inference.shard_calls import LoadPublished
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.extension import ParticipantParts
 from actors.participant.sealed_checkpoints import SealedCheckpoints
-from actors.run_events.checkpoints import PublishedNotLoaded
 from actors.steps.shared.step_state import StepContext
 
 RETRY_S = 60.0

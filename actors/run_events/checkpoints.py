@@ -145,15 +145,6 @@ class TrusteesAwaited(RunEvent):
         return f"{self.participant} waits for {awaited} to be on, to unlock its part of the model"
 
 
-@event("trustees", Severity.WARNING)
-class ProofNotStored(RunEvent):
-    """A decision that trustees will need is not in the store."""
-
-    participant: str
-    error: str
-    template = "{participant} cannot store a decision for the trustees, and tries again: {error}"
-
-
 @event("checkpoint", Severity.ERROR)
 class CheckpointNotWritten(RunEvent):
     """A participant cannot write its part of a checkpoint. The next checkpoint is tried again."""
@@ -189,13 +180,3 @@ class CopyDamaged(RunEvent):
     path: str
     holders: tuple[str, ...]
     template = "the copy of {path} at {holders} is damaged, and is not used"
-
-
-@event("checkpoint", Severity.WARNING)
-class PublishedNotLoaded(RunEvent):
-    """A participant that trains cannot load the checkpoint that is to answer meanwhile. It tries again."""
-
-    participant: str
-    commit: int
-    reason: str
-    template = "{participant} cannot answer requests with the model of step {commit} yet: {reason}"

@@ -45,18 +45,6 @@ class CorpusUnreadable(RunEvent):
     template = "{participant} cannot read the corpus: {reason}"
 
 
-@event("rendezvous", Severity.WARNING)
-class RendezvousUnusable(RunEvent):
-    """A participant cannot read or write the file with the run's addresses."""
-
-    participant: str
-    reason: str
-
-    @property
-    def sentence(self) -> str:
-        return f"{self.participant} cannot use the file of addresses (mesh.rendezvous): {self.reason.rstrip('.')}"
-
-
 @event("address")
 class AddressChanged(RunEvent):
     """Others see a participant at another address than before."""

@@ -246,72 +246,6 @@ class RolledBack(RunEvent):
         return f"the run returns from step {self.step} to commit {self.commit}: {repeated}"
 
 
-# Run events about the codec of a run from a pretrained model.
-
-HARMFUL = 0.01
-"""A codec that raises the loss by a larger share gets a warning."""
-
-
-@event("codec", Severity.INFO)
-class CodecChecked(RunEvent):
-    """The same microbatches were computed with the codec and without it, before the next update."""
-
-    step: int
-    loss: float
-    dense_loss: float
-
-    @property
-    def excess(self) -> float:
-        """Relative to the loss without the codec."""
-        return self.loss / self.dense_loss - 1 if self.dense_loss else 0.0
-
-    @property
-    def sentence(self) -> str:
-        return f"the loss is {self.loss:.4f} with the codec and {self.dense_loss:.4f} without it ({self.excess:+.2%})"
-
-
-@event("codec", Severity.WARNING)
-class CodecHarms(CodecChecked):
-    """A comparison with and without the codec has shown that the codec raises the loss too much."""
-
-    advice: str = ""
-    """Settings of a more accurate codec."""
-
-    @property
-    def sentence(self) -> str:
-        return f"{super().sentence}, which is more than {HARMFUL:.0%}: set {self.advice}"
-
-
-def codec_checked(step: int, loss: float, dense_loss: float, advice: str) -> CodecChecked:
-    """Return the event for the losses of a check."""
-    checked = CodecChecked(step, loss, dense_loss)
-    return checked if checked.excess <= HARMFUL else CodecHarms(step, loss, dense_loss, advice)
-
-
-# Run events of flowing rounds: work that is dropped, and members that get none.
-
-
-@event("late")
-class MicrobatchesDropped(RunEvent):
-    """Microbatches have missed their deadline, and are not computed again."""
-
-    step: int
-    microbatches: int
-    participants: tuple[str, ...]
-    """Those who seem to have held them up."""
-    template = "step {step} drops {microbatches} of its microbatches, which are late at {participants}"
-
-
-@event("left-out", Severity.WARNING)
-class WorkLeftOut(RunEvent):
-    """A member's work of a round does not count. The leader and that member both report it."""
-
-    step: int
-    participant: str
-    reason: str
-    template = "the round from step {step} goes on without {participant}: {reason}"
-
-
 @event("work-resumed", Severity.INFO)
 class WorkResumed(RunEvent):
     """A suspension is over."""
@@ -319,27 +253,3 @@ class WorkResumed(RunEvent):
     step: int
     participant: str
     template = "{participant} gets work again from step {step} on"
-
-
-@event("round-reopened", Severity.WARNING)
-class RoundReopened(RunEvent):
-    """Nothing of a round can be committed."""
-
-    step: int
-    template = "the round from step {step} begins again, because the last stage has none of its work"
-
-
-@event("validation-skipped", Severity.WARNING)
-class ValidationSkipped(RunEvent):
-    """A round goes on without its validation, and the next one tries again."""
-
-    step: int
-    template = "the validation at commit {step} is skipped, because its microbatches keep getting lost"
-
-
-@event("codec", Severity.WARNING)
-class CodecNotLearned(RunEvent):
-    """The two sides of a boundary have different sums, and neither could take over those of the other."""
-
-    step: int
-    template = "the codec learns nothing from the round from step {step}, because two stages disagree about its sums"

@@ -1,4 +1,4 @@
-"""Warnings of a run that resumes, and gives up work or protection of an earlier start."""
+"""Run events of a resume: the checkpoint that it takes, what it changes, and what it gives up."""
 
 from __future__ import annotations
 
@@ -86,3 +86,93 @@ class CheckpointsStay(RunEvent):
             f"checkpoint.keep_last does not cover {self.folders}{more}, which earlier runs have kept or this one does "
             "not continue. Delete those folders when you no longer need them"
         )
+
+
+@event("checkpoint", Severity.WARNING)
+class CheckpointSkipped(RunEvent):
+    """A checkpoint newer than the one that the run resumes from cannot be used."""
+
+    checkpoint: str
+    """The checkpoint's folder."""
+    reason: str
+    template = "skipped checkpoint {checkpoint}: {reason}"
+
+
+@event("checkpoint", Severity.INFO)
+class ResumedFromCheckpoint(RunEvent):
+    """The checkpoint that the run resumes from."""
+
+    checkpoint: str
+    """The checkpoint's folder."""
+    commit: int
+    run: str = ""
+    """Id of the run that has written it."""
+    template = "resuming from commit {commit} ({checkpoint})"
+
+
+@event("checkpoint", Severity.INFO)
+class NothingToResume(RunEvent):
+    """The store from which the run resumes, and to which it saves, is empty."""
+
+    url: str
+    template = "{url} has no checkpoint yet, so the training starts from its beginning"
+
+
+@event("checkpoint", Severity.INFO)
+class SettingChanged(RunEvent):
+    """The run resumes with another value of a setting than the run that wrote the checkpoint."""
+
+    setting: str
+    before: str
+    now: str
+    meaning: str
+    """What follows from it."""
+
+    @property
+    def sentence(self) -> str:
+        was = f" (was {self.before})" if self.before != self.now else ""
+        return f"resuming with {self.setting}={self.now}{was}: {self.meaning}"
+
+
+@event("checkpoint", Severity.INFO)
+class SamplesSkipped(RunEvent):
+    """The run leaves out samples, as `checkpoint.skip_steps` says."""
+
+    first: int
+    """Number of the first sample that is left out."""
+    samples: int
+    template = "leaving out {samples} samples from number {first} on (checkpoint.skip_steps)"
+
+
+@event("checkpoint", Severity.INFO)
+class ReferenceChosen(RunEvent):
+    """A preference-tuning run resumes from a checkpoint that has no scores of its pairs."""
+
+    commit: int
+    template = (
+        "the model of commit {commit} is the reference of this preference fine-tuning; its scores are computed first"
+    )
+
+
+@event("checkpoint", Severity.WARNING)
+class ScoredPairsKept(RunEvent):
+    """A preference-tuning run resumes, and would take other numbers of pairs if it began now."""
+
+    pairs: int
+    held_out: int
+    template = (
+        "the run goes on with the {pairs} pairs and the {held_out} held-out ones that the reference has scored; "
+        "train.pairs at the first start decides how many those are"
+    )
+
+
+@event("checkpoint", Severity.WARNING)
+class RowsStayFrozen(RunEvent):
+    """A fine-tuning resumes from a checkpoint that has not trained the rows of tokens which it should."""
+
+    tokens: str
+    """The first few ids."""
+    template = (
+        "the rows of the tokens {tokens} stay frozen, as in the checkpoint, so the model may never write them; a new "
+        "run without checkpoint.resume trains them"
+    )

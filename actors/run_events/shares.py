@@ -53,16 +53,3 @@ class WishIgnored(RunEvent):
     participant: str
     stage: int
     template = "{participant} has asked for stage {stage}, which is ignored without layout.guests_choose_stage=true"
-
-
-@event("share", Severity.WARNING)
-class AdmissionAwaited(RunEvent):
-    """A newcomer to a club whose trustees admit has asked them."""
-
-    participant: str
-    stage: int
-    code: str
-    template = (
-        "{participant} waits for a trustee to agree, on her page or with `tessera trustee approve`. "
-        "Tell her the code {code} by phone; it is for stage {stage}"
-    )

@@ -109,14 +109,6 @@ class VoteCopied(RunEvent):
     template = "{participant} has a restored or moved folder, and votes again once the others admit it or all are here"
 
 
-@event("disk")
-class VoteResumed(RunEvent):
-    """All voters are present and have compared their decisions, so a participant with a copied vote uses it."""
-
-    participant: str
-    template = "{participant} votes again: all voters are here, and none knows a later decision"
-
-
 @event("report", Severity.WARNING)
 class ReportNotWritten(RunEvent):
     """The run's report could not be written; it is tried again."""

@@ -14,7 +14,8 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.packed_decisions import packed
 from actors.run_events.base import RunEvent
-from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
+from actors.run_events.checkpoints import KeepersAwaited, TrusteesAwaited
+from actors.sealing.events import ProofNotStored
 from actors.sealing.stored_proofs import StoredProof, as_stored, manifest_text, post_proof, post_views
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision

@@ -12,9 +12,9 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
 from actors.run_events.base import RunEvent
-from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
+from actors.steps.open_run.trust.events import WorkLeftOut
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.shared import effects
 from actors.steps.shared.faults import Fault

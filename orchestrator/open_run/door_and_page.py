@@ -9,7 +9,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
-from actors.run_events.driver import TelemetryOutputDelayed
+from actors.run_events.telemetry import TelemetryOutputDelayed
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.shareable import shareable

@@ -6,9 +6,9 @@ import dataclasses
 from collections.abc import Callable
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import SlowAveraging
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.events import SlowAveraging
 from orchestrator.run.features.feature import Feature
 from orchestrator.telemetry.records.genesis import Genesis
 

@@ -32,12 +32,8 @@ from actors.interface.tracebacks import worker_raised
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import (
-    CheckpointSkipped,
-    LaunchedRecomputing,
-    LaunchRepeated,
-    StartedByJob,
-)
+from actors.run_events.driver import LaunchedRecomputing, LaunchRepeated, StartedByJob
+from actors.run_events.resuming import CheckpointSkipped
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.config import CheckpointConfig

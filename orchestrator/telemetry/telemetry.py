@@ -15,7 +15,7 @@ from rich.console import Console
 
 from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
+from actors.run_events.telemetry import TelemetryOutputDelayed, TelemetryOutputFailed
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.telemetry.config import TelemetryConfig

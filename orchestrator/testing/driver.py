@@ -13,8 +13,9 @@ from actors.interface.errors import reason
 from actors.interface.status import RunPhase
 from actors.membership.view import Member
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, ParticipantAnswers, ParticipantLost
+from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.run_events.faults import FaultInjected
+from actors.run_events.resuming import CheckpointSkipped
 from actors.shards.part_errors import exception_words
 from actors.steps.shared import effects
 from actors.steps.shared.shard_jobs import Purpose

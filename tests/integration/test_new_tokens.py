@@ -13,7 +13,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from actors.interface.counted_tokens import plain_ids
-from actors.run_events.driver import RowsStayFrozen
+from actors.run_events.resuming import RowsStayFrozen
 from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.cli.main import main
 from sharding.plan import loss_chunks

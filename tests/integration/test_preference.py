@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.run_events.driver import ReferenceChosen, ScoredPairsKept
+from actors.run_events.resuming import ReferenceChosen, ScoredPairsKept
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.testing.real_engine import real_engine
 from tests.integration.helpers import of_stage

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from checkpoint.catalog import newest_good
 from checkpoint.load import load_manifest
 from checkpoint.sealing.stored_keys import load_keys

@@ -15,7 +15,7 @@ from actors.interface.counted_tokens import plain_ids
 from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import _clean_up, whole_checkpoints
 from actors.participant.storage.acceptor_file import AcceptorFile
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from actors.shards.storage.part_saver import load_checkpoint
 from actors.steps.rounds.commit_proposal import clip_factor
 from actors.transport.connections.version import SOFTWARE

@@ -13,8 +13,7 @@ from actors.interface.role import spares_disks
 from actors.open_run.shard_hooks import is_holder
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.stable_storage import AWAY
-from actors.run_events.driver import SettingChanged
-from actors.run_events.resuming import StepsNotSaved
+from actors.run_events.resuming import SettingChanged, StepsNotSaved
 from actors.shards.shard import Shard
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.steps.shared.effects import LoadSnapshot

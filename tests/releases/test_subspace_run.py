@@ -12,7 +12,7 @@ import pytest
 import tessera
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.state_dir import owner_folder
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from checkpoint.states.state_file import open_state
 from orchestrator.cli.main import main
 from orchestrator.ledger.ledger_file import read_ledger

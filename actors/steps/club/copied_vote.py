@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from actors.run_events.storage import VoteResumed
+from actors.steps.club.events import VoteResumed
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.member.leader import Leader

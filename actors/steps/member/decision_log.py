@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.run_events.leadership import LiarsNotTolerated, LiarsTolerated
+from actors.run_events.liars import LiarsNotTolerated, LiarsTolerated
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.steps.consensus.commit_record import CommitRecord

@@ -7,7 +7,7 @@ finite.
 
 from __future__ import annotations
 
-from actors.run_events.settings import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
+from actors.run_events.steering import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.member.leader import Leader
 from actors.steps.shared.effects import Steer

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import Decision, MemberReport
@@ -18,6 +17,7 @@ from actors.steps.open_run.messages import LeftOut
 from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.open_run.trust import judge, speeds, validations
 from actors.steps.open_run.trust import reports as figures
+from actors.steps.open_run.trust.events import WorkLeftOut
 from actors.steps.open_run.trust.judge import Reachability
 from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import OpenRunState

@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from actors.migrations.levels import LAST_LEVEL
-from actors.run_events.settings import ChosenCheckpointMissing, LossSpiked
+from actors.run_events.steering import ChosenCheckpointMissing, LossSpiked
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision

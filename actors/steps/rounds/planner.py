@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 
-from actors.run_events.planning import codec_checked
+from actors.run_events.codec import codec_checked
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.packed_work import added_bytes
 from actors.steps.pipeline.member_reports import MemberReports

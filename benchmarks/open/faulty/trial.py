@@ -7,9 +7,9 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 
 from actors.run_events.checks import WorkDisputed
-from actors.run_events.planning import WorkLeftOut
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.open_run.trust.events import WorkLeftOut
 from benchmarks.open.faulty.outcome import Figure, Outcome, published_figures, shared, summed_figures
 from benchmarks.open.faulty.scenes import Scene
 from benchmarks.open.faulty.worlds import LabWorld, WatchedWorld

@@ -13,7 +13,7 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.artifacts.migrations import format_1
 from orchestrator.artifacts.migrations.invitations import has_earlier_invitation

@@ -9,8 +9,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import SettingChanged
-from actors.run_events.resuming import ThresholdLowered
+from actors.run_events.resuming import SettingChanged, ThresholdLowered
 from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError

@@ -15,7 +15,7 @@ from typing import Any
 
 from cryptography import x509
 
-from actors.run_events.driver import ResumedFromCheckpoint
+from actors.run_events.resuming import ResumedFromCheckpoint
 from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId

@@ -13,11 +13,7 @@ from dataclasses import replace
 from pydantic import TypeAdapter
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import (
-    ReferenceChosen,
-    RowsStayFrozen,
-    ScoredPairsKept,
-)
+from actors.run_events.resuming import ReferenceChosen, RowsStayFrozen, ScoredPairsKept
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import CHANGES, OPEN, Manifest
 from checkpoint.loss_settings import MEASURE

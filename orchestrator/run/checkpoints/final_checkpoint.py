@@ -13,7 +13,7 @@ from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten
 from actors.run_events.driver import SourceEnded
 from actors.run_events.run_end import LessonLearned, StoppedEarly
-from actors.run_events.settings import SettingsSteered
+from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest

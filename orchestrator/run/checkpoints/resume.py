@@ -12,14 +12,14 @@ from actors.interface.spec import STATES
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, AWAY, has_begun
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import (
+from actors.run_events.resuming import (
     CheckpointSkipped,
     NothingToResume,
     ResumedFromCheckpoint,
     SamplesSkipped,
+    StepsNotSaved,
 )
-from actors.run_events.resuming import StepsNotSaved
-from actors.run_events.settings import SettingsSteered
+from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped
 from actors.run_events.nodes import RunRestarted
+from actors.run_events.resuming import CheckpointSkipped
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError

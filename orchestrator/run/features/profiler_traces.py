@@ -13,7 +13,7 @@ import ray
 
 from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import StepsNotProfiled, TracesMissing, TracesStored
+from actors.run_events.profiler import StepsNotProfiled, TracesMissing, TracesStored
 from actors.shards.trace_files import trace_prefix
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import RISK
+from actors.run_events.voter_removal import RISK
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.run.control.run_connection import connect, load_owner

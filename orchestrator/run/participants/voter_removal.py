@@ -13,7 +13,7 @@ from actors.interface.removal_watch import RemovalWatch
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import RemovalImpossible, RemovalPlanned, RemovalSigned
+from actors.run_events.voter_removal import RemovalImpossible, RemovalPlanned, RemovalSigned
 from actors.steps.consensus.membership_messages import removal_text
 from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError

@@ -23,7 +23,7 @@ import torch
 
 from actors.interface.counted_tokens import StepSamples, loss_scale, plain_ids, trimmed_length
 from actors.interface.token_source import SteerableOpener, TokenSource
-from actors.run_events.planning import CodecChecked, codec_checked
+from actors.run_events.codec import CodecChecked, codec_checked
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.run.reference.plain_average import PlainAverage
 from sharding.codecs.boundary import build_boundaries

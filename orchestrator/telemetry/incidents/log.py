@@ -37,7 +37,7 @@ from actors.run_events.participant import (
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
-from actors.run_events.settings import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
+from actors.run_events.steering import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.absence_style import AbsenceStyle
 from orchestrator.telemetry.incidents.arrivals import Arrivals

@@ -14,15 +14,16 @@ from pydantic import TypeAdapter
 from actors.interface.status import Event, ParticipantStatus
 from actors.run_events.checkpoints import CheckpointCompleted
 from actors.run_events.checks import MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed
+from actors.run_events.codec import CodecChecked
 from actors.run_events.driver import DataFound
 from actors.run_events.errors import PartRaised
-from actors.run_events.leadership import LiarsNotTolerated, LiarsTolerated
+from actors.run_events.liars import LiarsNotTolerated, LiarsTolerated
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
-from actors.run_events.planning import CodecChecked, RolledBack, ViewChanged
+from actors.run_events.planning import RolledBack, ViewChanged
 from actors.run_events.run_end import LessonLearned, StoppedEarly
-from actors.run_events.settings import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.run_events.shares import SiteAboveShare
+from actors.run_events.steering import SamplesSkipped, SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.format.names import CheckpointId
 from orchestrator.environment.installation.versions import versions

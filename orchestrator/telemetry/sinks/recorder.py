@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, MeshStatus
-from actors.run_events.driver import EventsSkipped
+from actors.run_events.telemetry import EventsSkipped
 from actors.shards.profiler import TIMELINE_EVERY
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision

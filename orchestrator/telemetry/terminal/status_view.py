@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors.interface.status import MeshStatus, ParticipantStatus
-from actors.run_events.leadership import too_few_voters
+from actors.run_events.liars import too_few_voters
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.shared.suspensions import suspensions_in
 from orchestrator.environment.output.files import plain

@@ -46,7 +46,7 @@ def declare(commands: Commands) -> None:
 
 
 def _invite(options: argparse.Namespace, console: Console) -> int:
-    from actors.run_events.leadership import too_few_voters
+    from actors.run_events.liars import too_few_voters
     from checkpoint.storage.user_folders import absolute_path
     from orchestrator.artifacts.seals.sealed_run import invitation_readers
     from orchestrator.config.job_files import check_outside_job

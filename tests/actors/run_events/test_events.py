@@ -3,13 +3,12 @@
 import dataclasses
 import importlib
 import json
-import pkgutil
 import typing
 
-from actors import run_events
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import VotersRemoved
 from actors.run_events.membership import PartitionDetected
+from tests.shape.modules import load
 
 
 def example(annotation):
@@ -21,7 +20,8 @@ def example(annotation):
 
 
 def test_every_event_has_a_kind_and_the_same_sentence_after_json():
-    modules = [f"{run_events.__name__}.{one.name}" for one in pkgutil.iter_modules(run_events.__path__)]
+    modules = [name for name in load() if name.startswith("actors.run_events.") or name.endswith(".events")]
+    assert {"actors.run_events.driver", "actors.club.events"} <= set(modules)
     found = [one for name in modules for one in vars(importlib.import_module(name)).values() if isinstance(one, type)]
     classes = {one for one in found if issubclass(one, RunEvent)} - {RunEvent}
     assert classes

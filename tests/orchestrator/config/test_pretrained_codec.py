@@ -3,7 +3,7 @@
 import pytest
 
 from actors.run_events.base import Severity
-from actors.run_events.planning import codec_checked
+from actors.run_events.codec import codec_checked
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.loading import as_yaml, load

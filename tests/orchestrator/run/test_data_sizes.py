@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from actors.run_events.settings import SettingNotApplied
 from benchmarks.preference.pairs import write_pairs
 from checkpoint.format.manifest import Manifest

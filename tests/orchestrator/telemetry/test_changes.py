@@ -8,7 +8,7 @@ from dataclasses import replace
 from unittest import mock
 
 from actors.interface.status import Event
-from actors.run_events.settings import SettingsSteered
+from actors.run_events.steering import SettingsSteered
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.log import IncidentLog

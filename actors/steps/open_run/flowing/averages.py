@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from actors.run_events.planning import CodecNotLearned
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
 from actors.steps.consensus.bitmaps import to_bitmap
@@ -27,6 +26,7 @@ from actors.steps.open_run.flowing.codec_sums import (
     is_plausible,
     sum_spans,
 )
+from actors.steps.open_run.flowing.events import CodecNotLearned
 from actors.steps.open_run.flowing.ledger import trace_of
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from actors.run_events.planning import MicrobatchesDropped
 from actors.steps.consensus.committed_view import Route
+from actors.steps.open_run.flowing.events import MicrobatchesDropped
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.flowing.pace import MOST_SPOILT, culprits, spoiler
 from actors.steps.open_run.flowing.standings import EXCUSED

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from actors.run_events.planning import RoundReopened
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.open_run.flowing.averages import FlowAverages
+from actors.steps.open_run.flowing.events import RoundReopened
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.route_losses import RoutedLoss
 from actors.steps.open_run.messages import PassLog, SlicesLate

@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import pairwise
 
-from actors.run_events.planning import ValidationSkipped
 from actors.steps.consensus.bitmaps import to_bitmap
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.flow_orders import FlowState
@@ -21,6 +20,7 @@ from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.packed_work import added_bytes
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.open_run.flowing.blame import Blame
+from actors.steps.open_run.flowing.events import ValidationSkipped
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.trust.roles import is_holder
 from actors.steps.open_run.trust.speeds import learn_speeds, note_trip

@@ -22,10 +22,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
-from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
 from actors.steps.open_run.messages import LeftOut
+from actors.steps.open_run.trust.events import WorkLeftOut
 from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import state_of
 from actors.steps.shared.faults import Fault

@@ -12,7 +12,7 @@ import pytest
 from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import commit_checkpoint
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import SettingChanged
+from actors.run_events.resuming import SettingChanged
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store

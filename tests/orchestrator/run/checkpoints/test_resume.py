@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, ResumedFromCheckpoint
+from actors.run_events.resuming import CheckpointSkipped, ResumedFromCheckpoint
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
