@@ -12,4 +12,5 @@ HOOK_MODULES = (
     "orchestrator.open_run.config_hooks",
     "orchestrator.open_run.driver_hooks",
     "orchestrator.open_run.operate.hooks",
+    "orchestrator.open_run.round_bottleneck",
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from heapq import nlargest
 from typing import Any
@@ -12,7 +12,7 @@ from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
 from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
-from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
+from sharding.extensions import Hook
 
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
@@ -20,6 +20,11 @@ MAX_SENDERS = 64
 """The number of a participant's sums by sender that stay, the largest ones: in a long run, senders come and go."""
 MIN_SHORTAGE = 0.3
 """A machine that was short of processors for less of the run does not limit it."""
+
+_ROUND_BOTTLENECKS: Hook[Callable[[MeshStatus], Bottleneck | None]] = Hook(
+    "orchestrator", "round_bottleneck", "round_bottleneck"
+)
+"""An extension whose rounds measure their links knows better what has bounded the newest one."""
 
 
 @dataclass
@@ -150,8 +155,11 @@ def status_bottleneck(status: MeshStatus) -> Bottleneck | None:
     )
     if found is not None and found.limit is Limit.PROCESSORS:
         return found
-    of_round = round_bottleneck(status)
-    return of_round if of_round is not None and absent.isdisjoint(of_round.participants) else found
+    for round_bottleneck in _ROUND_BOTTLENECKS.all():
+        of_round = round_bottleneck(status)
+        if of_round is not None and absent.isdisjoint(of_round.participants):
+            return of_round
+    return found
 
 
 def layers_by_stage(participants: Iterable[ParticipantStatus]) -> dict[int, int]:

@@ -8,7 +8,7 @@ from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.flowing.useful_uplink import MBIT
 from benchmarks.open.world import OpenRunWorld
-from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
+from orchestrator.open_run.round_bottleneck import round_bottleneck
 from tests.actors.steps.worlds.small_runs import home, small_run
 
 pytestmark = pytest.mark.slow
