@@ -3,31 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-import json
 import os
-import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from tessera.callbacks import Callback, CallbackList, Result, Step
+from tessera.arguments import Callbacks, Config, Overrides, Place, settings_of
+from tessera.callbacks import CallbackList, Result
 from tessera.child_process import call
 from tessera.errors import CheckpointError, ConfigError, StartAgainError
 
 if TYPE_CHECKING:
     from orchestrator.artifacts.export.generation import TextModel
-    from orchestrator.config.run_config import RunConfig
-
-type Place = "str | os.PathLike[str]"
-type Config = "Place | Mapping[str, Any] | RunConfig | None"
-"""The path of a YAML file, or settings: `{"train": {"steps": 20}}` or `{"train.steps": 20}`. None: the defaults."""
-type Overrides = Mapping[str, Any] | Sequence[str]
-"""Settings that replace those of the config: a mapping, or `["train.steps=20"]` as on the command line."""
-type Callbacks = Iterable[Callback | Callable[[Step], object]] | Callback | Callable[[Step], object]
-"""A function is called with each step."""
 
 
 def simulate(
@@ -109,7 +98,7 @@ def load_config(config: Config = None, overrides: Overrides = ()) -> dict[str, A
 
     Raises ConfigError.
     """
-    found: dict[str, Any] = call("load_config", _settings(config, overrides))
+    found: dict[str, Any] = call("load_config", settings_of(config, overrides))
     return found
 
 
@@ -128,7 +117,7 @@ def plan(
     Raises ConfigError.
     """
     options = {"participants": os.fspath(participants), "tokens": tokens, "trial": os.fspath(trial)}
-    found: dict[str, Any] = call("plan", _settings(config, overrides) | options)
+    found: dict[str, Any] = call("plan", settings_of(config, overrides) | options)
     return found
 
 
@@ -213,7 +202,7 @@ def _run(
     command: str, config: Config, overrides: Overrides, callbacks: Callbacks, progress: bool, **more: Any
 ) -> Result:
     listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
-    result: Result = call(command, _settings(config, overrides) | more, listed, progress=progress)
+    result: Result = call(command, settings_of(config, overrides) | more, listed, progress=progress)
     return result
 
 
@@ -222,57 +211,3 @@ def _model(checkpoint: Place | Result | None, commit: int | None, base: Place, m
     if place is None:
         raise ConfigError("This result has no checkpoint.")
     return {"place": os.fspath(place), "commit": commit, "base": os.fspath(base), "may_differ": may_differ}
-
-
-def _settings(config: Config, overrides: Overrides) -> dict[str, Any]:
-    """Return the path of the file, if any, and layers of settings, as plain values."""
-    if dataclasses.is_dataclass(config) and not isinstance(config, type):
-        config = dataclasses.asdict(config)
-    path = os.fspath(config) if isinstance(config, str | os.PathLike) else None
-    if not (config is None or path is not None or isinstance(config, Mapping)):
-        raise ConfigError(f"A config is the path of a file or a mapping of settings, but not {config!r}.")
-    texts = [overrides] if isinstance(overrides, str) else [] if isinstance(overrides, Mapping) else list(overrides)
-    if wrong := [text for text in texts if not isinstance(text, str)]:
-        raise ConfigError(f"Overrides are a mapping, or texts such as 'train.steps=20', but not {wrong[0]!r}.")
-    layers = []
-    if isinstance(config, Mapping):
-        layers.append(_layer(config, overrides if isinstance(overrides, Mapping) else texts))
-    if isinstance(overrides, Mapping):
-        layers.append(_layer(overrides))
-    _check_keys("", layers)
-    return {"path": path, "layers": json.loads(json.dumps(layers, default=_plain)), "arguments": texts}
-
-
-def _check_keys(place: str, value: object) -> None:
-    """Raise ConfigError for a key that JSON would turn into a text, so that a method would not find it."""
-    if isinstance(value, list | tuple):
-        for inner in value:
-            _check_keys(place, inner)
-    elif isinstance(value, Mapping):
-        for key, inner in value.items():
-            if not isinstance(key, str):
-                raise ConfigError(f"{place or 'The config'} has the key {key!r}, but keys must be texts.")
-            _check_keys(f"{place}.{key}" if place else key, inner)
-
-
-def _layer(settings: Mapping[str, Any], overrides: Overrides = ()) -> Any:
-    """Return the settings. Those of omegaconf keep `???` and their references, which the overrides may concern."""
-    omegaconf = sys.modules.get("omegaconf")
-    if omegaconf is None or not isinstance(settings, omegaconf.DictConfig):
-        return settings
-    from orchestrator.config.dict_configs import plain_settings
-
-    return plain_settings(settings, overrides)
-
-
-def _plain(value: object) -> object:
-    """Return what JSON has for a path, a mapping, or a number or an array of NumPy or torch."""
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    if isinstance(value, Mapping):
-        return dict(value)
-    if callable(as_list := getattr(value, "tolist", None)):
-        return as_list()
-    if isinstance(value, Sequence | Iterator) and not isinstance(value, bytes):
-        return list(value)
-    raise ConfigError(f"{value!r} cannot be the value of a setting. Use numbers, texts, paths, lists and mappings.")

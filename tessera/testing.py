@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tessera.api import Callbacks, Config, Overrides, Place, _settings
+from tessera.arguments import Callbacks, Config, Overrides, Place, settings_of
 from tessera.callbacks import CallbackList, News, Result
 from tessera.errors import ConfigError, RunError
 from tessera.registry import in_this_process, named_callback
@@ -73,11 +73,11 @@ def simulate(
         raise ConfigError(f"Links are settings of `emulate`, such as {{'up_mbps': 20}}, but not {links!r}.")
     churn = [sentence for sentence in sentences if sentence.strip().startswith(CHURN_WORDS)]
     others = [sentence for sentence in sentences if sentence not in churn]
-    settings = _settings(config, overrides)
+    settings = settings_of(config, overrides)
     emulate = dict(links or {})
     sites = emulate.pop("sites", ())
     if emulate:
-        settings["layers"] += _settings({"emulate": emulate}, ())["layers"]
+        settings["layers"] += settings_of({"emulate": emulate}, ())["layers"]
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
         from orchestrator.testing.driver import run
@@ -113,7 +113,7 @@ def reference(
         loaded = _with_free_folder(loaded, "-reference")
         return run_reference_command(loaded, "tessera.testing.reference()", console, watch, followed)
 
-    return _run(train, _settings(config, overrides) | {"follows": followed}, callbacks, progress)
+    return _run(train, settings_of(config, overrides) | {"follows": followed}, callbacks, progress)
 
 
 @contextlib.contextmanager

@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -16,14 +15,13 @@ from actors.run_events.checkpoints import CheckpointCompleted
 from actors.run_events.resuming import CheckpointSkipped
 from actors.run_events.run_end import RunHandedOver
 from actors.steps.consensus.commit_record import CommitRecord
-from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids, inspect
-from checkpoint.format.names import CheckpointId
+from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
-from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.telemetry.format.padding import padding_after
-from tessera.callbacks import CallbackList, Checkpoint, Event, News, Result, Step
+from tessera.callbacks import CallbackList, Event, News, Result, Step
+from tessera.checkpoint_news import CheckpointNews
 
 if TYPE_CHECKING:  # commands that do not train import this module, too
     from orchestrator.telemetry.incidents.incident import Incident
@@ -31,9 +29,6 @@ if TYPE_CHECKING:  # commands that do not train import this module, too
 
 OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 1: "failed", 130: "stopped"}
 """Exit code -> the outcome that it stands for."""
-
-MOST_AWAITED = 16
-"""Older checkpoints that have not reached the driver's folder are given up: the nodes delete them, too."""
 
 
 class Watcher:
@@ -201,53 +196,3 @@ def _store_with_model(config: RunConfig) -> str | None:
             if is_good and one.manifest and (one.manifest.run == config.run_id or settings.resume == settings.url):
                 return settings.url
     return None
-
-
-# Decides when callbacks hear of a checkpoint: once, after its step, and when it can be read where they are told.
-
-
-class CheckpointNews:
-    """The checkpoints of one run in the store `url`."""
-
-    def __init__(self, url: str) -> None:
-        self._url = url
-        self._folder = local_path(url)
-        self._awaited: list[CheckpointId] = []
-        self._told: CheckpointId | None = None
-
-    def completed(self, folder: str) -> None:
-        """Note that a participant has written the manifest of the checkpoint with this name."""
-        if (id := CheckpointId.parse(folder)) is not None:
-            self._awaited = sorted({*self._awaited, id})[-MOST_AWAITED:]
-
-    def find_unreported(self, run_id: str, first_step: int, *, has_ended: bool) -> None:
-        """Note the run's checkpoints from that step on whose writers have died before they could report them.
-
-        A bucket is asked only at the end, since the driver must not wait for it while it watches the run.
-        """
-        if self._folder is None and not has_ended:
-            return
-        with contextlib.suppress(ValueError):  # the store is away
-            store = Store.open(self._url)
-            for id in checkpoint_ids(store):
-                if id.commit < first_step or self._is_told(id):
-                    continue
-                entry = inspect(store, id)
-                if entry.state is CheckpointState.GOOD and entry.manifest and entry.manifest.run == run_id:
-                    self.completed(id.folder)
-
-    def due(self, step: float) -> Iterator[Checkpoint]:
-        """Yield the new checkpoints up to this step, the oldest first."""
-        for id in list(self._awaited):
-            if self._is_told(id):
-                self._awaited.remove(id)
-            elif id.commit <= step and self._has_arrived(id):
-                self._told = id
-                yield Checkpoint(id.commit, f"{self._url.rstrip('/')}/{id.folder}", self._url)
-
-    def _is_told(self, id: CheckpointId) -> bool:
-        return self._told is not None and id <= self._told
-
-    def _has_arrived(self, id: CheckpointId) -> bool:
-        """Nodes without a shared folder write to their own disks, from which the driver's folder is filled later."""
-        return self._folder is None or os.path.exists(os.path.join(self._folder, id.manifest))

@@ -15,7 +15,7 @@ from orchestrator.club.folder.stored_state import HOST_CONFIG
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, from_yaml, load
 from orchestrator.config.run_config import ConfigError
-from tessera.api import _settings
+from tessera.arguments import settings_of
 from tests.orchestrator.config.resolved import load_resolved
 
 NAMED = [
@@ -66,13 +66,13 @@ def test_a_variable_for_one_option_is_read_and_leaves_the_others_as_they_are(ref
 
 def test_pythons_values_stay_as_they_are_also_beside_a_reference():
     given = TEXTS | MEANT | {"steps": "${train.steps}"}
-    layers = _settings({"optimizer.options": given, "train.steps": 7}, ())["layers"]
+    layers = settings_of({"optimizer.options": given, "train.steps": 7}, ())["layers"]
     assert options(load_resolved(None, NAMED, layers=layers)) == same(given | {"steps": 7})
 
 
 def test_a_key_that_would_become_a_text_is_refused_in_python():
     with pytest.raises(tessera.ConfigError, match=r"optimizer\.options\.rates has the key 0"):
-        _settings({"optimizer": {"options": {"rates": {0: 0.5}}}}, ())
+        settings_of({"optimizer": {"options": {"rates": {0: 0.5}}}}, ())
 
 
 @pytest.mark.parametrize(

@@ -24,8 +24,8 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.testing.shards import SimulatedShards
 from tessera import ConfigError, RunError, StopRun, registry
+from tessera.checkpoint_news import CheckpointNews
 from tessera.testing import reference, simulate
-from tessera.watcher import CheckpointNews
 
 ROOT = Path(__file__).parents[2]
 TINY = {

@@ -16,7 +16,7 @@ from lightkube.models.core_v1 import Container, PersistentVolumeClaim, Service
 from ray.autoscaler._private.kuberay.autoscaling_config import _get_ray_resources_from_group_spec
 
 from actors.participant.mesh_actor import MeshActor
-from orchestrator.cli.main import argument_parser
+from orchestrator.cli.parser import argument_parser
 from orchestrator.config.loading import load
 from orchestrator.run.cluster import follow_job
 from tests.cluster_configs import resources

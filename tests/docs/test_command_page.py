@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from orchestrator.cli.main import argument_parser
 from orchestrator.cli.overview import commands_page, subcommands
+from orchestrator.cli.parser import argument_parser
 from tests.docs.pages import ROOT
 
 PAGE = ROOT / "docs" / "commands.md"

@@ -23,7 +23,8 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.config.run_config import RunConfig
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run import driver

@@ -10,8 +10,8 @@ from functools import cache
 
 import pytest
 
-from orchestrator.cli.main import argument_parser, parse_arguments
 from orchestrator.cli.overview import subcommands
+from orchestrator.cli.parser import argument_parser, parse_arguments
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.participants.run_settings import flat

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.club.commands.host import host_arguments
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for

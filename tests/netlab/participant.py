@@ -22,7 +22,7 @@ from unittest import mock
 from actors.interface.spec import ParticipantSpec
 from actors.participant import process, process_lifetime
 from actors.participant.process import ParticipantProcess
-from orchestrator.cli.main import parse_arguments
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.config.loading import load
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.tickets.site_tickets import checked_roster, site_specs

@@ -12,9 +12,9 @@ from actors.participant.storage.state_dir import joined_folders, owner_folder, s
 from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.machine import boot_id
 from orchestrator.run.local.ray_privacy import use_loopback, use_token
 from orchestrator.run.local.running_clusters import is_local_cluster
-from orchestrator.run.local.shared_home import boot_id
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,8 @@ from actors.limits.allowance import DISMISSED, LEAVE, LEFT_FOR_LIMIT, PAUSE, PAU
 from actors.participant.storage.state_dir import joined_folders
 from checkpoint.storage.file_lock import FileLock, is_locked
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.shared_home import LEASE_S, Place, in_turn, is_leased_elsewhere, is_on_network, leased
+from orchestrator.run.local.machine import is_on_network
+from orchestrator.run.local.shared_home import LEASE_S, Place, in_turn, is_leased_elsewhere, leased
 
 LOCK = "join.lock"
 """The lock file. It contains the id of the process, and after a space why it waits."""

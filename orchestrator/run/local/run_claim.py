@@ -15,7 +15,7 @@ from actors.participant.storage.state_dir import participants_folder
 from checkpoint.storage.file_lock import FileLock, is_locked
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.active_runs import runs_folder
-from orchestrator.run.local.shared_home import is_on_network
+from orchestrator.run.local.machine import is_on_network
 
 END_S = 3.0
 """Seconds that the processes of an earlier run have to end. Less: a restart right after the end is refused. More: the

@@ -8,7 +8,6 @@ machine (GPFS, BeeGFS, Lustre with `localflock`). There the note is also a lease
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import socket
 import threading
@@ -17,20 +16,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
 from pydantic import TypeAdapter
 
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.run.local.machine import boot_id, is_on_network
 
 LEASE_S = 120.0
 """A note that was not renewed for this long is that of a dead machine. NFS may show a change a minute late."""
 RENEWAL_S = 15.0
 TURN_S = 20.0
 """A turn takes milliseconds. One that lasts this long is that of a process that was killed."""
-NETWORK_FILE_SYSTEMS = frozenset(
-    {"nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "cifs", "smb3", "smbfs", "afs", "panfs", "wekafs"}
-    | {"fuse.glusterfs", "fuse.ceph-fuse", "fuse.sshfs", "fuse.juicefs"}
-)
 _JOB_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 _TASK_VARIABLES = ("SLURM_STEP_ID", "SLURM_PROCID")
 
@@ -73,27 +68,6 @@ class Place:
 
 
 _PLACE = TypeAdapter(Place)
-
-
-def boot_id() -> str:
-    """Return what tells this machine from all others until it restarts, whatever its name is; empty on a Mac."""
-    with contextlib.suppress(OSError):
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    return ""
-
-
-def is_on_network(path: Path) -> bool:
-    """Whether a path is on a file system that other machines may use, too."""
-    resolved = path.resolve()
-    types = _mounts()
-    return next((types[top] in NETWORK_FILE_SYSTEMS for top in (resolved, *resolved.parents) if top in types), False)
-
-
-@functools.cache
-def _mounts() -> dict[Path, str]:
-    with contextlib.suppress(OSError):
-        return {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-    return {}
 
 
 def is_leased_elsewhere(note: Path) -> bool:

@@ -29,7 +29,8 @@ from orchestrator.telemetry.incidents.incident import Incident, Notice
 from orchestrator.telemetry.profile.run_profile import Period
 from orchestrator.telemetry.report.pace import Decided
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.report.step_series import PAGE_STEPS, Key, Timed
+from orchestrator.telemetry.report.step_series import PAGE_STEPS, Timed
+from orchestrator.telemetry.report.thinned_series import Key
 from sharding.plan.pairs import PairTally
 
 NAME = "report.cache"

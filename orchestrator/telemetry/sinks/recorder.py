@@ -28,7 +28,7 @@ from orchestrator.telemetry.records.genesis import Genesis, LedgerError, RunIden
 from orchestrator.telemetry.records.run_records import records_class
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.snapshot import Position, restore_snapshot, save_snapshot
-from orchestrator.telemetry.report.step_series import MAX_POINTS
+from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 from sharding.plan.pairs import NO_TALLY, PairTally
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.main import argument_parser
 from orchestrator.cli.overview import subcommands
+from orchestrator.cli.parser import argument_parser
 from tests.shape.extensions import EXTENSIONS
 
 pytestmark = pytest.mark.slow

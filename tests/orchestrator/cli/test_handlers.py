@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.cli.main import argument_parser, parse_arguments
 from orchestrator.cli.overview import subcommands
+from orchestrator.cli.parser import argument_parser, parse_arguments
 from orchestrator.environment.output.console import PlainConsole
 
 

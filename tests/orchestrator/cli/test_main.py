@@ -14,8 +14,9 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from orchestrator.artifacts import checkpoint_list as checkpoints
-from orchestrator.cli.main import argument_parser, main
+from orchestrator.cli.main import main
 from orchestrator.cli.overview import subcommands
+from orchestrator.cli.parser import argument_parser
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run import starting
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orchestrator.cli.main import parse_arguments
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.config.loading import load
 
 

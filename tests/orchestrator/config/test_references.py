@@ -12,7 +12,7 @@ from orchestrator.config.loading import load, plain_values
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import user_settings
 from orchestrator.run.control.setting_orders import given_values
-from tessera.api import _settings
+from tessera.arguments import settings_of
 
 
 @pytest.fixture
@@ -162,7 +162,7 @@ def test_a_change_refers_to_the_running_config(monkeypatch):
 
 
 def of_api(config, overrides=()):
-    request = json.loads(json.dumps(_settings(config, overrides)))
+    request = json.loads(json.dumps(settings_of(config, overrides)))
     return load(request["path"], request["arguments"], layers=request["layers"])
 
 

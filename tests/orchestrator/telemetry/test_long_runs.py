@@ -22,8 +22,10 @@ from orchestrator.environment.output.files import Journal, read_journal
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.page.charts import WIDTH
 from orchestrator.telemetry.page.html import render_page
-from orchestrator.telemetry.report.report import MAX_EVENTS_THINNED, MAX_SEGMENTS, Report
-from orchestrator.telemetry.report.step_series import MAX_POINTS, step_entry
+from orchestrator.telemetry.report.participant_timelines import MAX_SEGMENTS
+from orchestrator.telemetry.report.report import MAX_EVENTS_THINNED, Report
+from orchestrator.telemetry.report.step_series import step_entry
+from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.report.totals import totals
 from orchestrator.telemetry.sinks import recorder
 from orchestrator.telemetry.sinks.recorder import Recorder

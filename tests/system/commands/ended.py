@@ -8,8 +8,9 @@ import subprocess
 import sys
 
 from benchmarks.testbed.loopback_club import loopback_club
-from orchestrator.cli.main import argument_parser, main
+from orchestrator.cli.main import main
 from orchestrator.cli.overview import subcommands
+from orchestrator.cli.parser import argument_parser
 
 STOPPED = 130
 """The exit code of a command that runs until it is ended."""

@@ -14,7 +14,7 @@ from orchestrator.audit.verification import report_check
 from orchestrator.cli.main import main
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.ledger.proofs.proven_run import follow
-from orchestrator.telemetry.report import step_series
+from orchestrator.telemetry.report import thinned_series
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.audit.verification.signed_run import COUNTED, SignedRun, edit
 
@@ -38,7 +38,7 @@ def plan(members):
 def written(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         for name, value in (("MAX_POINTS", 50), ("MAX_INTERVALS", 10), ("NEWEST", 5)):
-            patch.setattr(step_series, name, value)
+            patch.setattr(thinned_series, name, value)
         patch.setattr(report_check, "MAX_POINTS", 50)
         yield SignedRun(tmp_path_factory.mktemp("long"), plan=plan).write()
 

@@ -8,7 +8,8 @@ import zlib
 
 import pytest
 
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.environment.arguments.pasted_ticket import with_clean_ticket, wrapped
 from orchestrator.tickets.joining.background import service_unit
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.config.loading import load
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS, next_commands
 

@@ -13,14 +13,9 @@ from typing import IO, TextIO
 
 import pytest
 
-from orchestrator.environment.output import standard_streams
-from orchestrator.environment.output.standard_streams import (
-    OutputStream,
-    encode,
-    others_write_to,
-    standard_console,
-    write_in_background,
-)
+from orchestrator.environment.output import output_stream
+from orchestrator.environment.output.output_stream import OutputStream, encode
+from orchestrator.environment.output.standard_streams import others_write_to, standard_console, write_in_background
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -67,8 +62,8 @@ def test_a_full_disk_loses_only_what_does_not_fit(monkeypatch: pytest.MonkeyPatc
 def test_a_reader_that_takes_nothing_does_not_stop_the_writer(
     pipe: tuple[IO[bytes], TextIO], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standard_streams, "MAX_WAITING_WRITES", 4)
-    monkeypatch.setattr(standard_streams, "MAX_END_WAIT_S", 0.01)
+    monkeypatch.setattr(output_stream, "MAX_WAITING_WRITES", 4)
+    monkeypatch.setattr(output_stream, "MAX_END_WAIT_S", 0.01)
     reader, writer = pipe
     output = OutputStream(writer, own_handle=True)
     output.write_in_background()

@@ -19,7 +19,8 @@ from checkpoint.sealing.stored_keys import load_keys
 from orchestrator.artifacts.export import saved_model
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.evaluation.grants import read_grant

@@ -19,7 +19,7 @@ from langchain_openai import ChatOpenAI, OpenAI
 
 from actors.inference.serving.grants import ScoreRules
 from orchestrator.artifacts.export.generation import TextModel
-from orchestrator.cli.main import parse_arguments
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.inference.commands.generate import writer_options
 from orchestrator.inference.gateway.vocabulary import Vocabulary, sampling_defaults
 from sharding.config import ModelConfig

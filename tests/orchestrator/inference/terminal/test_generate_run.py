@@ -7,7 +7,8 @@ import io
 
 import pytest
 
-from orchestrator.cli.main import main, parse_arguments
+from orchestrator.cli.main import main
+from orchestrator.cli.parser import parse_arguments
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.output.console import PlainConsole

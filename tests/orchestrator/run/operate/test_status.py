@@ -16,7 +16,7 @@ from rich.console import Console
 from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.environment.output.standard_streams import OutputStream
+from orchestrator.environment.output.output_stream import OutputStream
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.operate import status
 

@@ -36,7 +36,7 @@ def on(host, **variables):
 @pytest.fixture
 def local_locks(monkeypatch, tmp_path):
     """A network file system on which no machine sees another's locks."""
-    monkeypatch.setattr(shared_home, "_mounts", lambda: {tmp_path.resolve(): "gpfs"})
+    monkeypatch.setattr("orchestrator.run.local.machine._mounts", lambda: {tmp_path.resolve(): "gpfs"})
     monkeypatch.setattr(file_lock.fcntl, "flock", lambda handle, kind: None)
 
 
