@@ -418,7 +418,7 @@ class Driver:
             on_status=on_status,
             after=self.telemetry.newest if site.returns or has_attached else None,
             is_patient=self._kind.is_patient,
-            rests=self._kind.rests and not has_attached,  # living actors may be of a release that cannot wait
+            rests=self._kind.rests,
             supervise=None if self._supervisor is None else self._supervisor.poll,
         )
 

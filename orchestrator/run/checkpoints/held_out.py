@@ -50,7 +50,7 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
         wanted = [
             Passage(int(length), int(first) % 2**64, str(whole)) for length, first, whole in stored[:MAX_PASSAGES]
         ]
-    except FileNotFoundError, StoreError, ValueError, TypeError, LookupError:  # releases did not write it
+    except FileNotFoundError, StoreError, ValueError, TypeError, LookupError:  # the store lacks it, or it is damaged
         return ""
     train = config.train
     if (saved := with_saved_rows(manifest, train)).earlier_rows:  # the hashes are those of the first rows

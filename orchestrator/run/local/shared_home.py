@@ -53,7 +53,7 @@ class Place:
 
     @classmethod
     def read(cls, note: Path) -> Place | None:
-        """Return the place in a note; None without one, as with a command of an earlier release."""
+        """Return the place in a note; None if the note is missing or damaged."""
         with contextlib.suppress(OSError, ValueError):
             return _PLACE.validate_json(note.read_bytes())
         return None

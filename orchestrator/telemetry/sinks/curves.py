@@ -48,7 +48,7 @@ def read_curves(path: Path) -> Curves | None:
         id_ = path.read_text()
     except OSError, ValueError:
         return None
-    with contextlib.suppress(OSError, ValueError):  # earlier releases have stored only the id
+    with contextlib.suppress(OSError, ValueError):  # the id alone is enough to continue the curves
         curves = _CURVES_FILE.validate_json(path.with_suffix(".json").read_bytes())
         if curves.id == id_:
             return curves
