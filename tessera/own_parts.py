@@ -15,11 +15,16 @@ from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
 from orchestrator.data.config import PART
+from sharding.config import AveragingConfig, OptimizerConfig
 from sharding.extensions import Hook
 from sharding.parts import is_custom
 from tessera.sources import SourceWriter, written_source
 
 _WITH_LIVE_SOURCE: Hook[Callable[[RunConfig], RunConfig]] = Hook("orchestrator", "live_settings", "with_live_source")
+_DESCRIBED_OPTIMIZERS: Hook[Callable[..., tuple[OptimizerConfig, AveragingConfig]]] = Hook(
+    "sharding", "optimizer_trial", "described"
+)
+"""Tries a run's custom optimizers, and returns these two sections with their hashes and descriptions."""
 
 
 def prepared(
@@ -104,8 +109,7 @@ def with_optimizers(config: RunConfig) -> RunConfig:
     has_custom_outer = is_custom("outer_optimizer", config.averaging.outer_optimizer)
     if not (has_custom_outer or is_custom("optimizer", config.optimizer.name)):
         return config
-    from sharding.optimizers.measure import described  # it imports torch
-
+    described = _DESCRIBED_OPTIMIZERS.require("A custom optimizer")
     optimizer, averaging = described(_as_measured(config), may_continue=may_continue(config))
     config = dataclasses.replace(config, optimizer=optimizer, averaging=averaging)
     check_optimizers(config)

@@ -17,14 +17,8 @@ from actors.steps.shared.shard_jobs import PartFailure
 from sharding.part_errors import noting_errors
 from sharding.parts import is_custom
 
-CALLERS = {
-    "sharding.model.custom_loss": "loss",
-    "sharding.model.block_runner": "block",
-    "sharding.codecs.custom": "codec",
-    "sharding.optimizers.custom": "optimizer",
-    "sharding.optimizers.whole_updates": "optimizer",
-}
-"""Module -> the kind of part that it calls."""
+CALLS_PART = "CALLS_PART"
+"""A module that calls a user's part has a constant of this name, with the kind of that part."""
 OUTER_STEP = "sharding.engine.common_state"
 """An optimizer that is called from here is the outer one."""
 BACKWARD_PASS = "torch.autograd"
@@ -93,19 +87,21 @@ class PartErrorWatch:
 
     def _failure_of(self, error: Exception) -> PartFailure | None:
         """Return None for an exception that is not a part's."""
-        modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-        part = self._part_in(modules)
+        namespaces = [frame.f_globals for frame, _ in traceback.walk_tb(error.__traceback__)]
+        modules = [namespace.get("__name__", "") for namespace in namespaces]
+        called_kinds = [namespace.get(CALLS_PART, "") for namespace in namespaces]
+        part = self._part_in(modules, called_kinds)
         if not part or _is_of_machine(error, modules):
             return None
         self.on_error(error)
         summary = f"{part} {exception_words(error)}"
         # Tessera's frames before the part's caller would only hide the user's.
-        first = next((number for number, module in enumerate(modules) if module in CALLERS), 0)
+        first = next((number for number, kind in enumerate(called_kinds) if kind), 0)
         described = traceback.TracebackException.from_exception(error)
         del described.stack[:first]
         return PartFailure(summary, shortened("".join(described.format())))
 
-    def _part_in(self, modules: list[str]) -> str:
+    def _part_in(self, modules: list[str], called_kinds: list[str]) -> str:
         """Return words such as `the loss 'focal'` for the modules of a traceback; empty if it has no custom part."""
         spec = self._spec
         names = {
@@ -118,7 +114,7 @@ class PartErrorWatch:
         parts = {
             kind: f"the {kind.replace('_', ' ')} {name!r}" for kind, name in names.items() if is_custom(kind, name)
         }
-        kind = next((CALLERS[module] for module in reversed(modules) if module in CALLERS), "")
+        kind = next(filter(None, reversed(called_kinds)), "")
         if kind:
             return parts.get("outer_optimizer" if kind == "optimizer" and OUTER_STEP in modules else kind, "")
         in_graph = ["block", "loss"] if spec.stage.head else ["block"]

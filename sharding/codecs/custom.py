@@ -25,6 +25,8 @@ from sharding.model.learned_ends import SIDES, new_codec
 from sharding.part_errors import note_error
 from sharding.parts import PartError
 
+CALLS_PART = "codec"
+"""An exception whose traceback passes through this module is blamed on the user's codec."""
 logger = logging.getLogger(__name__)
 
 Encode = Callable[[Tensor], Any]

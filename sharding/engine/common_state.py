@@ -38,10 +38,10 @@ from sharding.engine.named_state import (
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Redistribution
 from sharding.engine.shared_values import SharedValues
+from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.optimizers.ema import move_average
 from sharding.optimizers.outer import custom_outer_step, outer_step
 from sharding.optimizers.reproducible import CHUNK
-from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.pieces import Layout
 from sharding.plan.rounds import outer_rule
 
@@ -84,7 +84,7 @@ class CommonState:
         device: str,
         *,
         shares: bool = False,
-        custom: WholeUpdates | None = None,
+        custom: CustomUpdates | None = None,
         on_card: bool = False,
         has_ema: bool = False,
     ) -> None:

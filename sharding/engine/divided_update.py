@@ -22,8 +22,8 @@ from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Read, Redistribution, gather_whole
 from sharding.engine.slice_sums import SlicedGradient
 from sharding.engine.weight_update import WeightUpdate
+from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.optimizers.matrix_updates import MatrixUpdates
-from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.pieces import Layout, with_owners
 
@@ -57,7 +57,7 @@ class DividedUpdate:
         named: NamedState,
         updater: WeightUpdate,
         matrices: MatrixUpdates,
-        custom: WholeUpdates | None,
+        custom: CustomUpdates | None,
         ranks: LocalRanks,
         device: str,
         *,
@@ -127,7 +127,7 @@ class DividedUpdate:
             self._updater.update(name, whole, factor)
 
     def _step_custom(
-        self, custom: WholeUpdates, own_gradients: Iterator[tuple[str, Tensor]], factor: float, lr: float
+        self, custom: CustomUpdates, own_gradients: Iterator[tuple[str, Tensor]], factor: float, lr: float
     ) -> None:
         weights = {}
         gradients = {}

@@ -47,7 +47,6 @@ from sharding.engine.construction import (
     divide_room,
     plan_gradient_sums,
 )
-from sharding.engine.custom_updates import outer_updates
 from sharding.engine.evaluation_weights import EvaluationWeights
 from sharding.engine.exported_part import ExportedPart
 from sharding.engine.host_copies import copy_values, host_tensor, to_host
@@ -70,6 +69,7 @@ from sharding.model.initial_values import InitialValues
 from sharding.model.interface import StageModule
 from sharding.model.named_sums import PassSums
 from sharding.model.preference import PreferenceLoss
+from sharding.optimizers.custom_updates import outer_updates
 from sharding.optimizers.ema import share_of_new_weights
 from sharding.parallel.context import TokenShare
 from sharding.parallel.local_ranks import (
@@ -225,7 +225,7 @@ class StageEngine(Engine):
                 self._accumulator.parts,
                 self.device,
                 shares=spec.shares_state,
-                custom=outer_updates(spec, shapes, self._ranks, self.device),
+                custom=outer_updates(spec.averaging, spec.optimizer.tables, shapes, self._ranks, self.device),
                 on_card=self._has_weights_on_card,
                 has_ema=bool(spec.optimizer.ema),
             )

@@ -13,7 +13,7 @@ from typing import Protocol
 from torch import Tensor
 
 from sharding.engine.named_state import MODEL, NamedState, SliceAddress, StateSlice, tensor_name
-from sharding.optimizers.whole_updates import WholeUpdates
+from sharding.optimizers.custom_updates import CustomUpdates
 
 TRAINING_WEIGHTS = "training_weights"
 
@@ -38,7 +38,7 @@ class EvaluationWeights:
         updates: has the optimizer.
     """
 
-    def __init__(self, state: State, named: NamedState, updates: WholeUpdates) -> None:
+    def __init__(self, state: State, named: NamedState, updates: CustomUpdates) -> None:
         self._state = state
         self._named = named
         self._updates = updates

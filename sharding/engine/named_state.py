@@ -23,11 +23,11 @@ from sharding.config import OptimizerConfig
 from sharding.engine.host_copies import copy_values, moved
 from sharding.engine.zero_fragments import Fragment, find_fragments
 from sharding.optimizers.builder import state_kinds
+from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.optimizers.ema import move_average
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from, typical_square
 from sharding.optimizers.reproducible import chunks
-from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.pieces import Layout, Piece, gather_layout, with_owners
 from sharding.parallel.slices import ParameterSlice
 
@@ -143,7 +143,7 @@ class NamedState:
         matrices: MatrixUpdates | None = None,
         *,
         is_dormant: bool = False,
-        custom: WholeUpdates | None = None,
+        custom: CustomUpdates | None = None,
         has_ema: bool = False,
         on_write: Callable[[], None] = lambda: None,
     ) -> None:

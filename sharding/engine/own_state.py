@@ -34,7 +34,7 @@ from sharding.engine.redistribution import Redistribution
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.weight_update import WeightUpdate
-from sharding.optimizers.whole_updates import WholeUpdates
+from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.pieces import Piece
 
@@ -86,7 +86,7 @@ class OwnState:
         codecs: StageCodecs,
         pairs: StagePairs,
         updater: WeightUpdate,
-        with_modes: WholeUpdates | None,
+        with_modes: CustomUpdates | None,
         renamed: Mapping[str, str],
         ranks: LocalRanks,
         device: str,

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from sharding.engine.accumulator import flat_part
-from sharding.engine.custom_updates import inner_updates
 from sharding.engine.divided_update import DividedUpdate
 from sharding.engine.host_copies import moved
 from sharding.engine.named_state import NamedState
@@ -29,9 +28,9 @@ from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.limits import allowed_cores
 from sharding.model.initial_values import InitialValues
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer
+from sharding.optimizers.custom_updates import CustomUpdates, inner_updates
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
-from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.local_ranks import (
     ModelParallelUnit,
 )
@@ -166,7 +165,7 @@ class StageUpdates:
             self.named.move_ema(ema_share)
         self.updater.end()
 
-    def _step_custom(self, custom: WholeUpdates, flat: Tensor, factor: float, lr: float) -> None:
+    def _step_custom(self, custom: CustomUpdates, flat: Tensor, factor: float, lr: float) -> None:
         """Let the user's optimizer update a single rank's weights."""
         custom.step(self.named.gathered, lambda name: self._gradient_of(name, flat) * factor, lr)
         self.named.load_parameters(lambda name, _: custom.updated(name))

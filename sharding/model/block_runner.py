@@ -29,6 +29,8 @@ from sharding.model.kv_cache import LayerCache
 from sharding.model.named_sums import collecting_sums
 from sharding.part_errors import note_error
 
+CALLS_PART = "block"
+"""An exception whose traceback passes through this module is blamed on the user's block."""
 Caches = Sequence[tuple[slice, LayerCache]]
 """For each of the sequences that share a pass, its tokens in the input and its cache."""
 TEXT_MASK = "text_mask"

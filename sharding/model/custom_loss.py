@@ -26,6 +26,8 @@ from sharding.part_errors import note_error
 from sharding.parts import PartError, load_part
 from sharding.train_config import TrainConfig
 
+CALLS_PART = "loss"
+"""An exception whose traceback passes through this module is blamed on the user's loss."""
 Array = npt.NDArray[Any]
 
 

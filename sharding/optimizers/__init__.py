@@ -1,4 +1,4 @@
-"""SGD, AdamW, Muon, the outer step and custom optimizers, with equal bits on all machines where replicas need them.
+"""SGD, AdamW, Muon and the outer step, with equal bits on all machines where replicas need them.
 
 At a round's end, a GPU computes its replica's difference, rounds it, and takes the built-in outer step, in pieces. The
 processor decodes and adds what arrives. A shard first tries whether its GPU gets the processor's bits. If not, it says

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.optimizers.custom import CustomOptimizer
+from sharding.extensions import Hook
 from sharding.optimizers.groups import is_hidden, parameter_groups, without_names
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.reproducible import SGD, AdamW, MomentumSGD, Muon, ReproducibleOptimizer, UpdateRule
@@ -25,6 +25,7 @@ RULES: dict[str, Callable[[OptimizerConfig, bool], UpdateRule]] = {
     "muon": lambda config, hidden: Muon() if hidden else AdamW(),
 }
 """The built-in optimizers: the rule for a group of parameters, by whether they are hidden matrices."""
+_CUSTOM_OPTIMIZER: Hook[Callable[..., torch.optim.Optimizer]] = Hook("sharding", "optimizer_hooks", "whole_optimizer")
 
 
 def build_optimizer(
@@ -35,7 +36,7 @@ def build_optimizer(
     Updates have the same bits on every device and layout (`sharding.optimizers.reproducible`), as replicas must have
     equal parameters. The learning rate set here is the peak; the caller sets each step's rate
     (`sharding.plan.lr_schedule`). With Muon, the caller puts the results of `MatrixUpdates` in the place of gradients.
-    With a custom optimizer, this one only holds the master weights, and `WholeUpdates` takes the steps.
+    With a custom optimizer, this one only holds the master weights, and `CustomUpdates` takes the steps.
     `optimizer.groups` needs the `model`; see `parameter_groups`.
 
     Raises ValueError for an unknown name.
@@ -67,8 +68,8 @@ def build_whole_optimizer(
     A custom optimizer that takes local steps (`is_inner`) runs as it is written, as it does in a run.
     """
     if traits(config).is_custom:
-        custom = CustomOptimizer.inner(config, model)
-        return custom.build(parameters.items(), equal_bits=reproducible and not is_inner)
+        build_custom = _CUSTOM_OPTIMIZER.require(f"optimizer.name={config.name}")
+        return build_custom(parameters.items(), config, model, equal_bits=reproducible and not is_inner)
     optimizer = build_optimizer(parameters.items(), config, model)
     if not reproducible:
         matrices = [parameter for name, parameter in parameters.items() if uses_muon(config, name, parameter.shape)]

@@ -10,12 +10,10 @@ import torch
 from torch import Tensor
 
 from sharding.config import AveragingConfig
-from sharding.optimizers.custom import CustomOptimizer
+from sharding.optimizers.custom_updates import CustomUpdates, outer_updates
 from sharding.optimizers.host_kernels import load_host_kernels
 from sharding.optimizers.reproducible import UpdateRule, Values, chunks, update_elements
-from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.plan.memory import COMPILED_FROM
-from sharding.plan.optimizer_traits import outer_traits
 from sharding.plan.rounds import fullness, outer_rule
 
 UNKNOWN = -0.0
@@ -54,7 +52,7 @@ def outer_step(weights: Tensor, velocity: Tensor, difference: Tensor, lr: float,
 
 
 def custom_outer_step(
-    updates: WholeUpdates,
+    updates: CustomUpdates,
     weights: Callable[[str], Tensor],
     difference: Callable[[str], Tensor],
     averaging: AveragingConfig,
@@ -105,10 +103,10 @@ class _NesterovOuter:
 
 
 class _CustomOuter:
-    def __init__(self, custom: CustomOptimizer, weights: Tensor, shapes: Mapping[str, Sequence[int]]) -> None:
+    def __init__(self, updates: CustomUpdates, weights: Tensor, shapes: Mapping[str, Sequence[int]]) -> None:
         self._shapes = shapes
         self._weights = self._by_name(weights)
-        self._updates = WholeUpdates(custom, shapes, equal_bits=True)
+        self._updates = updates
 
     def _by_name(self, flat: Tensor) -> dict[str, Tensor]:
         pieces = torch.split(flat, [math.prod(shape) for shape in self._shapes.values()])
@@ -135,8 +133,9 @@ def build_outer_optimizer(
     averaging: AveragingConfig, weights: Tensor, shapes: Mapping[str, Sequence[int]], tables: Sequence[str] = ()
 ) -> OuterOptimizer:
     """Build any outer optimizer for plain torch. It changes `weights`, the flat parameters of these shapes."""
-    if outer_traits(averaging).is_custom:
-        return _CustomOuter(CustomOptimizer.outer(averaging, tables), weights, shapes)
+    custom = outer_updates(averaging, tables, shapes)
+    if custom is not None:
+        return _CustomOuter(custom, weights, shapes)
     return _NesterovOuter(weights)
 
 

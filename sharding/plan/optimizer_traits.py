@@ -1,7 +1,7 @@
 """What planner, door and size checks know of an optimizer, built in or custom. Does not import torch.
 
 They ask for these traits, and never for a name. A custom optimizer's are in the config, where the launcher has
-written them (`sharding.optimizers.measure`).
+written them (`sharding.custom_optimizer.optimizer_trial`).
 """
 
 from __future__ import annotations

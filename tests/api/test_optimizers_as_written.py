@@ -18,8 +18,8 @@ from orchestrator.config.loading import load
 from orchestrator.planning.trial.stacked_optimizer import SeparateOptimizers
 from orchestrator.planning.trial.training import ExactModel
 from orchestrator.run.preparation.start_notes import method_notes, settings_that_methods_ignore
-from sharding.optimizers.custom import CustomOptimizer
-from sharding.optimizers.whole_updates import WholeUpdates
+from sharding.custom_optimizer.optimizer import CustomOptimizer
+from sharding.custom_optimizer.whole_updates import WholeUpdates
 from tessera import registry
 from tessera.own_parts import with_parts
 from tests.api.plain_training import LR, ROUNDS, TINY, plain_training, run_and_resume, write_text

@@ -32,6 +32,7 @@ EXTENSIONS = (
     "orchestrator.trackers",
     "orchestrator.trustees",
     "sharding.compression",
+    "sharding.custom_optimizer",
     "sharding.generation",
     "sharding.generic",
     "sharding.inspection",

@@ -56,6 +56,7 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "orchestrator.trackers",
     "orchestrator.trustees",
     "sharding.compression",
+    "sharding.custom_optimizer",
     "sharding.generic",
     "sharding.inspection",
 )

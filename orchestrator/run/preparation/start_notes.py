@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from actors.run_events.settings import SettingNotApplied
@@ -22,6 +22,7 @@ from orchestrator.telemetry.format.layout import counted, describe_boundaries
 from orchestrator.telemetry.format.text import layers
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.devices import describe_ranks, describe_type
+from sharding.extensions import Hook
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 from sharding.pretrained.config_file import exported_family
@@ -30,6 +31,8 @@ from sharding.pretrained.families import CLASSES
 MAX_STAGES_NAMED = 8
 MIN_LENGTH = 0.9
 """Rounds that keep this share of the interval are not worth a word."""
+_OPTIMIZER_REMARKS: Hook[Callable[[RunConfig], Iterator[str]]] = Hook("sharding", "remarks", "remarks")
+_IGNORED_SETTINGS: Hook[Callable[..., Iterator[tuple[str, str]]]] = Hook("sharding", "remarks", "ignored_settings")
 
 
 def layout_lines(config: RunConfig) -> list[str]:
@@ -151,9 +154,7 @@ def method_notes(config: RunConfig) -> list[str]:
     if config.codec.description and _has_tried(config) and may_continue(config) and (flaw := codec_flaw(config)):
         notes.append(flaw)
     if _has_custom_optimizer(config):
-        from sharding.optimizers.remarks import remarks  # it imports torch
-
-        notes += remarks(config)
+        notes += _OPTIMIZER_REMARKS.require("A custom optimizer")(config)
     return [f"Warning: {note}" for note in notes]
 
 
@@ -161,8 +162,7 @@ def settings_that_methods_ignore(config: RunConfig) -> list[SettingNotApplied]:
     """Return the given settings that cannot take effect with the run's custom optimizers."""
     if not _has_custom_optimizer(config):
         return []
-    from sharding.optimizers.remarks import ignored_settings
-
+    ignored_settings = _IGNORED_SETTINGS.require("A custom optimizer")
     return [SettingNotApplied.of(key, attrgetter(key)(config), reason) for key, reason in ignored_settings(config)]
 
 

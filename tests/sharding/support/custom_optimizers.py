@@ -13,7 +13,7 @@ from unittest import mock
 import torch
 
 from sharding.config import OptimizerConfig
-from sharding.optimizers.measure import described
+from sharding.custom_optimizer.optimizer_trial import described
 from sharding.parts import load_part
 from sharding.sections import Sections
 from tessera import registry

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from sharding.config import OptimizerConfig, ParameterGroup
-from sharding.optimizers.custom import CustomOptimizer, made_up, step_with_made_up_gradients
+from sharding.custom_optimizer.optimizer import CustomOptimizer, made_up, step_with_made_up_gradients
+from sharding.custom_optimizer.optimizer_trial import unrestored_sentence
+from sharding.custom_optimizer.restore_trial import MATRIX, SAMPLES, unsaved_attributes, with_saved_attributes
+from sharding.custom_optimizer.whole_updates import seeded_globally
 from sharding.optimizers.groups import set_learning_rate
-from sharding.optimizers.measure import unrestored_sentence
 from sharding.optimizers.modes import has_modes
-from sharding.optimizers.restore_trial import MATRIX, SAMPLES, unsaved_attributes, with_saved_attributes
-from sharding.optimizers.whole_updates import seeded_globally
 from sharding.plan.optimizer_traits import Run, outer_traits, traits
 
 STEPS = 12

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from sharding.optimizers.equal_bits import EqualBits, InexactError, give_equal_bits
+from sharding.custom_optimizer.equal_bits import EqualBits, InexactError, give_equal_bits
 
 OPTIMIZERS = {
     "AdamW": partial(torch.optim.AdamW, foreach=True),

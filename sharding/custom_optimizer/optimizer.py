@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.optimizers.equal_bits import EqualBits, InexactError, give_equal_bits
+from sharding.custom_optimizer.equal_bits import EqualBits, InexactError, give_equal_bits
 from sharding.optimizers.groups import Group, keep_built_rates, outer_groups, parameter_groups, without_names
 from sharding.optimizers.modes import has_modes, takes
 from sharding.optimizers.optimizer_state import ENTRIES, Choice, OptimizerState, Saved, labelled, room_for, scalars
@@ -24,6 +24,8 @@ from sharding.optimizers.packed_state import tensor_values
 from sharding.parts import PartError, load_part
 from sharding.plan.optimizer_traits import outer_traits, traits
 
+CALLS_PART = "optimizer"
+"""An exception whose traceback passes through this module is blamed on the user's optimizer."""
 SMALL = 1 << 18
 """Up to this many elements, a parameter's state is found with real values. Larger ones are tried without memory."""
 SIZING_STEPS = 2

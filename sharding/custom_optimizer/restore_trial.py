@@ -9,10 +9,10 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from sharding.optimizers.custom import CustomOptimizer, made_up, step_with_made_up_gradients
+from sharding.custom_optimizer.optimizer import CustomOptimizer, made_up, step_with_made_up_gradients
+from sharding.custom_optimizer.whole_updates import WholeUpdates
 from sharding.optimizers.optimizer_state import Entry, OptimizerState, can_save, room_for
 from sharding.optimizers.packed_state import tensor_values
-from sharding.optimizers.whole_updates import WholeUpdates
 
 MATRIX = "layers.0.matrix.weight"
 SAMPLES = {"embedding.weight": (11, 6), MATRIX: (10, 6), "layers.0.norm.weight": (6,)}

@@ -17,13 +17,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from sharding.optimizers.custom import CustomOptimizer
+from sharding.custom_optimizer.optimizer import CustomOptimizer
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.optimizer_state import OptimizerState, Saved, check_saved
 from sharding.optimizers.packed_state import TEXT_ROOM, pack, unpack
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parts import PartError
 
+CALLS_PART = "optimizer"
+"""An exception whose traceback passes through this module is blamed on the user's optimizer."""
 log = logging.getLogger("tessera.shards")
 
 

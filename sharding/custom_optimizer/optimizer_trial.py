@@ -12,13 +12,13 @@ import torch
 from torch import nn
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.optimizers.custom import CustomOptimizer, made_up, step_with_made_up_gradients
-from sharding.optimizers.equal_bits import InexactError
+from sharding.custom_optimizer.equal_bits import InexactError
+from sharding.custom_optimizer.optimizer import CustomOptimizer, made_up, step_with_made_up_gradients
+from sharding.custom_optimizer.restore_trial import SAMPLES, TRIED_STEPS, unfit_state, with_saved_attributes
 from sharding.optimizers.group_checks import meta_parameters
 from sharding.optimizers.modes import evaluation_mode, has_modes
 from sharding.optimizers.optimizer_state import OptimizerState
 from sharding.optimizers.packed_state import TEXT_ROOM, pack, tensor_values
-from sharding.optimizers.restore_trial import SAMPLES, TRIED_STEPS, unfit_state, with_saved_attributes
 from sharding.parts import PartError, find_part, is_custom
 from sharding.plan.optimizer_traits import UNSAVED_STATE, Run
 
