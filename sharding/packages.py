@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import logging
 import os
 import shlex
 import shutil
@@ -11,11 +12,24 @@ import sys
 INSTALLER = "TESSERA_INSTALLER"
 """`scripts/join` owns its environment, and sets this variable to the program that installs packages there."""
 NO_TORCHAO = "local.dtype=fp8 needs torchao: run `pip install 'torchao>=0.18'`, or set local.dtype=bf16."
+_TORCHAO_ENUMS = ("<enum 'KernelPreference'> is an Enum subclass", "<enum 'ScaleCalculationMode'> is an Enum subclass")
 
 
 def has_torchao() -> bool:
     """Whether this machine can compute products in FP8."""
     return importlib.util.find_spec("torchao") is not None
+
+
+def hide_torchao_warnings() -> None:
+    """Drop what torch logs about two enums that torchao registers. Call it before transformers imports torchao.
+
+    A user can do nothing about these lines. They are no Python warnings, so no filter of `warnings` reaches them.
+    """
+    logging.getLogger("torch.utils._pytree").addFilter(_is_not_about_torchao)
+
+
+def _is_not_about_torchao(record: logging.LogRecord) -> bool:
+    return not record.getMessage().startswith(_TORCHAO_ENUMS)
 
 
 def installer() -> list[str]:

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from sharding.architecture import BALANCE_SWITCH, config_value
+from sharding.packages import hide_torchao_warnings
 from sharding.pretrained.transformers_version import UnfitModelError, check_transformers, installed_version
 
 LEFT_OUT = ("auto_map", "custom_pipelines", "quantization_config", "transformers_version", "return_dict")
@@ -37,6 +38,7 @@ def library() -> Any:
     """Import transformers. Raises ValueError if it is missing or too old."""
     check_transformers()
     os.environ["USE_HUB_KERNELS"] = "NO"  # some layers would download their kernels
+    hide_torchao_warnings()
     import transformers
 
     return transformers

@@ -13,7 +13,6 @@ Legend: R rows, C columns, I inputs, O outputs. In a `Factor`, each is padded to
 
 from __future__ import annotations
 
-import logging
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -24,6 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
+from sharding.packages import hide_torchao_warnings
 from sharding.parallel.frozen import FrozenMatrix
 
 MULTIPLE = 16
@@ -67,18 +67,13 @@ class FactorTypes(NamedTuple):
 @cache
 def factor_types() -> FactorTypes:
     """Import torchao, and return the types of its recipe. Call it before `cast_to_fp8` is compiled."""
-    pytree_log = logging.getLogger("torch.utils._pytree")
-    level = pytree_log.level
-    pytree_log.setLevel(logging.ERROR)  # it warns of how torchao registers its types
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            from torchao import float8
+    hide_torchao_warnings()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        from torchao import float8
 
-            # Any conversion makes torchao work around a fault of Triton in kernels that store transposed FP8 values.
-            float8.convert_to_float8_training(nn.Identity())
-    finally:
-        pytree_log.setLevel(level)
+        # Any conversion makes torchao work around a fault of Triton in kernels that store transposed FP8 values.
+        float8.convert_to_float8_training(nn.Identity())
     recipe = float8.Float8LinearConfig.from_recipe_name("tensorwise")
     casts = recipe.cast_config_input, recipe.cast_config_weight, recipe.cast_config_grad_output
     return FactorTypes(*(cast.target_dtype for cast in casts))
