@@ -1,4 +1,13 @@
-"""Which files a member should have. Pure functions, by which members with the same listings agree without a vote."""
+"""Decides which checkpoint files a member should fetch and keep, when checkpoints live on the members' own disks.
+
+Each member announces a *listing* of its files, which the others hold as a `Disk`. These functions are pure, so members
+with the same listings agree without a vote. `Keeper` calls `wanted_files` to choose its next downloads.
+
+A *part* is an index with its data files, which one writer saved for a stage. Its *keepers* are the members that should
+have it, each of another *person* (owner, or disk). A checkpoint is *complete* once it has a manifest, and *whole* while
+the present members have all its files. A *wish* is a marker file that says what a member needs, and *mail* is a club's
+key requests, answers and log (`listing.Kind`).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,7 @@ MAX_UNFINISHED = 2
 
 
 class _OneKind:
-    """A member's files of one kind. What is worked out about them holds for as long as none of them comes or goes."""
+    """A member's files of one kind, with cached results. It is replaced when such a file comes or goes."""
 
     def __init__(self, places: dict[str, Place]) -> None:
         self.places = places
@@ -29,14 +38,15 @@ class _OneKind:
 
     @cached_property
     def by_checkpoint(self) -> dict[CheckpointId, dict[str, Place]]:
-        found: dict[CheckpointId, dict[str, Place]] = {}
+        grouped: dict[CheckpointId, dict[str, Place]] = {}
         for path, place in self.places.items():
             if place.checkpoint:
-                found.setdefault(place.checkpoint, {})[path] = place
-        return found
+                grouped.setdefault(place.checkpoint, {})[path] = place
+        return grouped
 
     @cached_property
     def reached_entry(self) -> int:
+        """The entry of the club's log that the member has reached, according to its wishes."""
         return reached_entry(self.places)
 
     def beyond(self, own: _OneKind) -> dict[str, Place]:
@@ -49,11 +59,11 @@ class _OneKind:
 
 
 def _by_kind(paths: Iterable[str]) -> dict[Kind, dict[str, Place]]:
-    found: dict[Kind, dict[str, Place]] = {kind: {} for kind in Kind}
+    grouped: dict[Kind, dict[str, Place]] = {kind: {} for kind in Kind}
     for path in paths:
         if (place := place_of(path)) is not None:
-            found[place.kind][path] = place
-    return found
+            grouped[place.kind][path] = place
+    return grouped
 
 
 @dataclass(frozen=True)
@@ -78,14 +88,16 @@ class Disk:
     @cached_property
     def checkpoints(self) -> dict[Kind, set[CheckpointId]]:
         """For each kind of file, the checkpoints of which the member has such a file."""
-        return {kind: set(one.by_checkpoint) for kind, one in self._kinds.items()}
+        return {kind: set(files.by_checkpoint) for kind, files in self._kinds.items()}
 
     @cached_property
     def _kinds(self) -> dict[Kind, _OneKind]:
         return {kind: _OneKind(places) for kind, places in _by_kind(self.files).items()}
 
     def following(self, earlier: Disk | None, changed: Collection[str] | None = None) -> Disk:
-        """Return this one, after it has taken over what is known of the same files. An old club has thousands.
+        """Reuse the cached results of an earlier `Disk` for the unchanged kinds of files, and return self.
+
+        An old club has thousands of files, of which few change at a time.
 
         changed: all paths that may have come or gone, if that is known.
         """
@@ -94,11 +106,13 @@ class Disk:
             new = _by_kind(sorted(path for path in differing if path not in earlier.files and path in self.files))
             gone = _by_kind(path for path in differing if path not in self.files and path in earlier.files)
             kinds = dict(earlier._kinds)
-            for kind in (one for one in Kind if new[one] or gone[one]):
+            for kind in Kind:
+                if not (new[kind] or gone[kind]):
+                    continue
                 kinds[kind] = _OneKind(kinds[kind].places | new[kind])
                 for path in gone[kind]:
                     del kinds[kind].places[path]
-            vars(self)["_kinds"] = kinds
+            vars(self)["_kinds"] = kinds  # fills the cached property of this frozen class
         return self
 
 
@@ -107,7 +121,7 @@ class RunState:
     """What the step protocol knows of checkpoints. Listings alone never make a member delete one."""
 
     newest: CheckpointId | None = None
-    """The newest one that the run has named."""
+    """The newest checkpoint that the run has named."""
     may_exist: Callable[[CheckpointId], bool] = lambda id: True
     """Returns whether a checkpoint may exist; False for a commit that the run has not reached, or has given up."""
     needed: Collection[tuple[CheckpointId, int]] = ()
@@ -115,13 +129,13 @@ class RunState:
     best: CheckpointId | None = None
     """The checkpoint with the lowest validation loss. It is kept and repaired like the newest one."""
     whole: CheckpointId | None = None
-    """The newest one, up to `newest`, of which the members that are present have every file."""
+    """The newest checkpoint, up to `newest`, of which the members that are present have every file."""
     damaged: Collection[str] = ()
     """The files that this member has found damaged. It fetches them again without waiting for a repair."""
     unread: Collection[str] = ()
     """The files that this member has, but has not verified since its start. It does not fetch them again."""
     wanted_commits: Collection[int] = frozenset()
-    """Those to which the trustees may send the run back. Their checkpoints stay until that is settled."""
+    """The commits to which the trustees may send the run back. Their checkpoints stay until that is settled."""
 
 
 def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
@@ -139,8 +153,12 @@ def stage_copies(manifest: Manifest, disks: Collection[Disk]) -> tuple[int, ...]
         counts = []
         for part in stage.parts:
             index = f"{manifest.id.stage(stage.stage)}/{part.index_file}"
-            able = [one for one in disks if index in one.files and one.files[index].digest.hex() == part.index.digest]
-            counts += [len(people_with([path], able)) for path in (index, *data_files(manifest.id, stage.stage, part))]
+            with_index = [
+                disk for disk in disks if index in disk.files and disk.files[index].digest.hex() == part.index.digest
+            ]
+            counts += [
+                len(people_with([path], with_index)) for path in (index, *data_files(manifest.id, stage.stage, part))
+            ]
         copies.append(min(counts, default=0))
     return tuple(copies)
 
@@ -154,11 +172,11 @@ def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointCo
     begun = {id for id in checkpoints_with(Kind.INDEX, disks) if run.may_exist(id)}
     settled = sorted(id for id in complete if run.newest is not None and id <= run.newest)
     later = sorted(id for id in begun | complete if not settled or id > settled[-1])
-    every = 0 if rules.keep_hours else rules.keep_every_n
+    keep_every = 0 if rules.keep_hours else rules.keep_every_n
     return {
-        *settled[-rules.keep_last :],
+        *settled[-rules.keep_last :],  # `settled`: complete, and not newer than the one that the run has named
         *(id for id in settled if run.whole is None or id >= run.whole),
-        *(id for id in settled if every and id.commit % every == 0),
+        *(id for id in settled if keep_every and id.commit % keep_every == 0),
         *(id for id in settled if id.commit in run.wanted_commits),
         *[id for id in later if id in complete][-rules.keep_last :],
         *later[-MAX_UNFINISHED:],
@@ -191,6 +209,7 @@ def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int, st
     for peer in sorted(disks):
         if not (disks[peer].is_full or disks[peer].is_leaving):
             with_room.setdefault(disks[peer].person, []).append(peer)
+    # Go round the ring of peer ids, beginning after the first member that has the part.
     for person, peers in sorted(with_room.items(), key=lambda pair: (pair[1][0] <= having[0], pair[1][0])):
         if len(chosen) < count:
             chosen.setdefault(person, peers[stage % len(peers)])
@@ -198,18 +217,18 @@ def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int, st
 
 
 def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: CheckpointConfig) -> bool:
-    """Whether enough of those who stay have each file of this member that the club needs."""
+    """Whether a leaving member may go: enough people who stay have each of its files that is still needed."""
     staying = [disk for disk in disks.values() if not disk.is_leaving]
     needed = {run.newest, run.whole, run.best, *rules.pinned_ids}
     places = disks[me].places.items()
-    of_checkpoints = [path for path, one in places if one.checkpoint and one.checkpoint in needed - {None}]
-    paths = [*of_checkpoints, *(path for path, one in places if one.kind is Kind.RECORD and not one.checkpoint)]
+    of_checkpoints = [path for path, place in places if place.checkpoint and place.checkpoint in needed - {None}]
+    paths = [*of_checkpoints, *(path for path, place in places if place.kind is Kind.RECORD and not place.checkpoint)]
     copied = (path for path in paths if disks[me].places[path].kind is not Kind.WISH)
     return all(len(people_with([path], staying)) >= rules.keepers for path in copied)
 
 
 def past_mail(own: Disk, disks: Collection[Disk]) -> list[str]:
-    """Return the mail of a member that nobody who is present waits for. An asker who returns still has its request."""
+    """Return a member's mail files that no present member waits for. An asker who returns still has its request."""
     asking = _wishes(disks)
     entry = own._kinds[Kind.WISH].reached_entry
     return [path for path in own._kinds[Kind.MAIL].places if is_past(path, entry, asking)]
@@ -220,10 +239,11 @@ def _wishes(disks: Iterable[Disk]) -> Mapping[str, Place]:
 
 
 def _lacking(kind: Kind, own: Disk, disks: Iterable[Disk]) -> list[tuple[str, Place]]:
-    found: dict[str, Place] = {}
+    """Return the files of one kind that other members have and `own` lacks, sorted by path."""
+    lacking: dict[str, Place] = {}
     for disk in disks:
-        found |= disk._kinds[kind].beyond(own._kinds[kind])
-    return sorted(found.items())
+        lacking |= disk._kinds[kind].beyond(own._kinds[kind])
+    return sorted(lacking.items())
 
 
 def _parts_of(ids: Iterable[CheckpointId], disks: Collection[Disk]) -> dict[Place, list[str]]:
@@ -249,23 +269,26 @@ def wanted_files(
     live = live_checkpoints(disks.values(), run, rules)
     for kind in (Kind.TOKENIZER, Kind.RECORD, Kind.INDEX, Kind.MANIFEST):
         lacking = _lacking(kind, own, disks.values())
-        yield from (one for one in lacking if one[1].checkpoint is None or one[1].checkpoint in live)
+        yield from ((path, place) for path, place in lacking if place.checkpoint is None or place.checkpoint in live)
     if mail := _lacking(Kind.MAIL, own, disks.values()):
         asking = _wishes(disks.values())
         entry = own._kinds[Kind.WISH].reached_entry
-        yield from (one for one in mail if not is_past(one[0], entry, asking))
+        yield from ((path, place) for path, place in mail if not is_past(path, entry, asking))
     wished = checkpoints_with(Kind.WISH, [own])
     complete = checkpoints_with(Kind.MANIFEST, disks.values())
     repairs = repairs or any(disk.is_leaving for disk in disks.values())
     repaired = {run.newest, run.whole, run.best, *rules.pinned_ids} if repairs else set()
+    # No data of a complete checkpoint is fetched, unless it is wished for, needed, under repair or damaged.
     settled = set() if run.damaged else complete - wished - repaired - {id for id, _ in run.needed}
     parts = _parts_of(live - settled, disks.values())
-    needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
-    open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
-    kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers, one.stage)]
-    mended = [one for one in parts if any(path in run.damaged for path in parts[one])]
-    for place in dict.fromkeys([*needed, *kept, *mended]):
+    # First the parts that this member will load, then those that it should keep (newest first), then damaged ones.
+    needed = [part for part in parts if part.checkpoint in wished or (part.checkpoint, part.stage) in run.needed]
+    spreading = [part for part in parts if part.checkpoint not in complete or part.checkpoint in repaired]
+    kept = [part for part in reversed(spreading) if me in keepers_of(parts[part], disks, rules.keepers, part.stage)]
+    damaged = [part for part in parts if any(path in run.damaged for path in parts[part])]
+    for place in dict.fromkeys([*needed, *kept, *damaged]):
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data
             yield from ((path, place) for path in parts[place] if path not in own.files and path not in run.unread)
     if not own.is_full:
-        yield from (one for one in _lacking(Kind.TEXT, own, disks.values()) if WISH + one[1].part in own.files)
+        texts = _lacking(Kind.TEXT, own, disks.values())
+        yield from ((path, place) for path, place in texts if WISH + place.part in own.files)

@@ -1,6 +1,7 @@
 """Reads the folders of the driver's node from any node of its Ray cluster, as a file system of fsspec.
 
-`ray-driver://COPIES/PATH` is answered by the run's `CheckpointMirror`. A stage that is loaded in this way needs no room
+`ray-driver://COPIES/PATH` is answered by the run's `CheckpointMirror`, the *mirror*: a Ray actor on the driver's node.
+COPIES is the setting `checkpoint.copies`, which names that actor. A stage that is loaded in this way needs no room
 on the disk, and fetches only its own blocks, whatever layout has written them.
 """
 
@@ -30,14 +31,14 @@ def driver_url(copies: str, path: str) -> str:
 
 
 def register_driver_folders() -> None:
-    """Let this process open such URLs."""
+    """Register the `ray-driver://` protocol with fsspec in this process."""
     fsspec.register_implementation(PROTOCOL, DriverFolders, clobber=True)
 
 
 class DriverFolders(fsspec.AbstractFileSystem):  # type: ignore[misc]
     """A read-only file system over the driver's folders.
 
-    A mirror that does not answer is an OSError, as a share that is away would be.
+    A mirror that does not answer is an OSError, as an unreachable network share would be.
     """
 
     protocol = PROTOCOL
@@ -58,6 +59,7 @@ class DriverFolders(fsspec.AbstractFileSystem):  # type: ignore[misc]
         return {"copies": path.removeprefix(f"{PROTOCOL}://").partition("/")[0]}
 
     def _ask(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a function on the driver's node, and return its result or raise its error."""
         try:
             self._mirror = self._mirror or ray.get_actor(mirror_name(self._copies), namespace=NAMESPACE)
             return ray.get(self._mirror.on_disk.remote(function, *arguments), timeout=ANSWER_S)

@@ -1,4 +1,9 @@
-"""Follows which files a folder has, at a cost that hardly grows with the parts of it that no longer change."""
+"""Tracks the files below a folder by polling, at a cost that hardly grows with the parts that no longer change.
+
+`KeptFolder` calls `scan` repeatedly on a member's checkpoint folder, which may have a thousand subfolders. Two things
+keep that cheap. A folder is not listed again while its modification time stays the same. And *quiet* folders, which the
+caller expects to change seldom, are checked in turn, only a few in each scan.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ QUIET_AT_ONCE = 16
 BUSY_SCANS = 8
 """After a change, a quiet folder is listed in this many scans in a row."""
 TICK_S = 2.5
-"""The coarsest file systems give all changes within two seconds the same time."""
+"""An upper bound on the resolution of modification times. The coarsest file systems have two seconds."""
 
 
 @dataclass(slots=True)
@@ -26,13 +31,13 @@ class _Folder:
 
     modified: int = 0
     modified_seen: float = 0.0
-    """When that time was first seen, by the monotonic clock."""
+    """When `modified`, the folder's modification time, was first seen, by the monotonic clock."""
     is_settled: bool = False
-    """Whether it was listed so long after that, that any further change has another time."""
+    """Whether it was listed over `TICK_S` after `modified_seen`, so that any further change alters `modified`."""
     names: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
     folders: tuple[str, ...] = ()
-    """All paths of folders end with a slash."""
+    """The paths of the subfolders. All paths of folders end with a slash."""
     watched: tuple[str, ...] = ()
     """The entries of `folders` that are not quiet."""
 
@@ -57,9 +62,9 @@ class FolderTree:
         """A counter that grows whenever `paths` changes."""
         self._folders: dict[str, _Folder] = {}
         self._turns: deque[str] = deque()
-        """The quiet folders."""
+        """The quiet folders, in the order in which they are checked next."""
         self._busy: dict[str, int] = {}
-        """How many further scans list a quiet folder out of its turn."""
+        """Quiet folder that has changed lately -> the number of further scans that check it out of turn."""
 
     def scan(self) -> None:
         """Bring `paths` up to date."""
@@ -73,9 +78,11 @@ class FolderTree:
         for folder in dict.fromkeys([*due, *self._busy]):
             before = self.changes
             self._list(folder)
-            left = self._busy.pop(folder, 0) - 1
-            if left := BUSY_SCANS if self.changes != before else max(0, left):
-                self._busy[folder] = left
+            scans_left = self._busy.pop(folder, 0) - 1
+            if self.changes != before:
+                scans_left = BUSY_SCANS
+            if scans_left > 0:
+                self._busy[folder] = scans_left
 
     def expect(self, path: str) -> None:
         """Let the next scans see a change of this file, also in a quiet folder."""
@@ -84,6 +91,7 @@ class FolderTree:
                 self._busy[folder] = BUSY_SCANS
 
     def _list(self, folder: str) -> None:
+        """List a folder again if it may have changed, and then its subfolders that are not quiet."""
         known = self._folders.setdefault(folder, _Folder())
         path = self._root + folder
         try:
@@ -103,16 +111,18 @@ class FolderTree:
             self._list(below)
 
     def _update(self, folder: str, entries: list[os.DirEntry[str]]) -> None:
+        """Replace a folder's entries: update `paths`, forget vanished subfolders, and list new quiet ones."""
         known = self._folders[folder]
         files_before = set(known.files)
         folders_before = set(known.folders)
-        files = {folder + one.name for one in entries if not one.is_dir()}
-        folders = {f"{folder}{one.name}/" for one in entries if one.is_dir(follow_symlinks=False)}
-        known.names = tuple(one.name for one in entries)
+        files = {folder + entry.name for entry in entries if not entry.is_dir()}
+        folders = {f"{folder}{entry.name}/" for entry in entries if entry.is_dir(follow_symlinks=False)}
+        known.names = tuple(entry.name for entry in entries)
         known.files = tuple(files)
         known.folders = tuple(folders)
-        known.watched = tuple(sorted(one for one in folders if not self._is_quiet(one)))
-        self.changes += files != files_before
+        known.watched = tuple(sorted(below for below in folders if not self._is_quiet(below)))
+        if files != files_before:
+            self.changes += 1
         self.paths -= files_before - files
         self.paths |= files
         for gone in folders_before - folders:

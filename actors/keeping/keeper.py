@@ -2,6 +2,10 @@
 
 Each member announces what it has, and fetches what it lacks and should have. There is no other state, so after any
 crash the copying simply goes on.
+
+What a member has is described by *listings*: a root listing with the hash of each folder's listing, which has the
+hashes of the files (`listing.py`). Listings and files are both downloaded by hash, in chunks, from any *provider* that
+has them. A `Blob` is such a hash with its size. `choice.py` decides which files to fetch.
 """
 
 from __future__ import annotations
@@ -20,14 +24,14 @@ from actors.steps.shared.effects import Notify, Send
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.bundles import TEXTS
 
-# Small files and data files that are under way at once. A file is in memory until it is on the disk.
+# The most small files and data files that are downloaded at once. A file is in memory until it is on the disk.
 MAX_SMALL = 16
 MAX_DATA = 2
 
 PATIENCE_S = 120.0
 """The time that a provider has for the next chunk. Chunks give way to all training traffic."""
 
-# The time until bytes are asked for again that nobody has sent, or that were of no use.
+# Seconds until a download is retried: if no provider has sent it, and if it was damaged or could not be stored.
 RETRY_S = 5.0
 DAMAGED_RETRY_S = 600.0
 
@@ -96,7 +100,7 @@ class Keeper:
         """The peers whose newest announcement is not in `disks` yet."""
         self._own: FilesKept | None = None
         self._sources: dict[bytes, bytes] = {}
-        """The present listings and those before, by hash."""
+        """The content of this member's current and previous listings, by hash, for peers that request them."""
         self._paths: dict[bytes, str] | None = None
         """This member's files by hash, once somebody has asked for one."""
         self._lister = Listings()
@@ -107,10 +111,13 @@ class Keeper:
         self._downloads: dict[bytes, tuple[Download, str]] = {}
         """The downloads under way, by hash, each with the path of its file. A listing has none."""
         self._writing: dict[str, Blob] = {}
+        """Path -> content of each `StoreFile` that no scan has confirmed yet."""
         self._retry_at: dict[bytes, float] = {}
+        """Hash of a failed download -> when it may be tried again."""
         self._announce_at = math.inf
         self._repair_s = NODE_REPAIR_S if rules.is_on_nodes else REPAIR_S
         self._repair_at = now + self._repair_s
+        """When absent keepers are replaced. Infinite once that time has passed, while repairs are allowed."""
         self._out: list[Effect] = []
 
     def handle(self, now: float, event: object) -> list[Effect]:
@@ -134,6 +141,7 @@ class Keeper:
         return out
 
     def _lose(self, now: float, peer: str) -> None:
+        """Forget a lost peer, and continue its downloads with other providers."""
         for known in (self._peers, self._announced, self.disks, self._read):
             known.pop(peer, None)
         self._unread.discard(peer)
@@ -151,12 +159,14 @@ class Keeper:
             self._request(now, download)
         if now >= min([self._repair_at, *self._retry_at.values()]):
             self._retry_at = {digest: at for digest, at in self._retry_at.items() if at > now}
-            self._repair_at = math.inf if now >= self._repair_at else self._repair_at
+            if now >= self._repair_at:
+                self._repair_at = math.inf
             self._plan(now)
 
     # What is here
 
     def _scanned(self, now: float, event: Scanned) -> None:
+        """Take the result of a scan, announce the files if they have changed, and begin further downloads."""
         own = self.disks[self._me]
         self._run = event.run
         for path in event.written:
@@ -200,6 +210,7 @@ class Keeper:
                     self._plan(now, only_listings_changed=not path)
 
     def _source(self, digest: bytes) -> str | bytes | None:
+        """Return the listing's bytes or the file's path for a hash; None if this member has neither."""
         if digest in self._sources:
             return self._sources[digest]
         if self._paths is None:
@@ -216,27 +227,35 @@ class Keeper:
             self._read_listings(now, peer)
         if only_listings_changed and unread <= self._unread:
             return  # no peer's files are known better than before, and going through all of them is costly
-        first = Kind.DATA
+        earliest_kind = Kind.DATA
         started = {path for _, path in self._downloads.values() if path} | self._writing.keys()
-        large = sum(path.endswith(".distcp") or path.startswith(TEXTS) for path in started)
-        room = {True: MAX_DATA - large, False: MAX_SMALL - len(started) + large}
+        data_count = sum(path.endswith(".distcp") or path.startswith(TEXTS) for path in started)
+        room = {"data": MAX_DATA - data_count, "small": MAX_SMALL - len(started) + data_count}
         repairs = self._repair_at == math.inf
         for path, place in wanted_files(self._me, self.disks, self._run, self._rules, repairs=repairs):
             is_data = place.kind in (Kind.DATA, Kind.TEXT)
-            if is_data and room[True] <= 0:  # a member who was away for long lacks thousands
+            if is_data and room["data"] <= 0:  # a member who was away for long lacks thousands
                 continue
             offers = self._offers(path, place.kind)
-            if not offers or (not is_data and place.kind > max(first, Kind.INDEX)):
+            # Manifests and mail wait for the files of earlier kinds, to which they may refer.
+            must_wait = not is_data and place.kind > max(earliest_kind, Kind.INDEX)
+            if not offers or must_wait:
                 continue
-            first = min(first, place.kind)
-            blob = max(offers, key=lambda one: len(offers[one]))
-            if room[is_data] > 0 and path not in started:
-                room[is_data] -= 1
+            earliest_kind = min(earliest_kind, place.kind)
+            blob = max(offers, key=lambda offered: len(offers[offered]))  # the content that most members have
+            size_class = "data" if is_data else "small"
+            if room[size_class] > 0 and path not in started:
+                room[size_class] -= 1
                 self._begin(now, blob, offers[blob], path)
 
     def _offers(self, path: str, kind: Kind) -> dict[Blob, list[str]]:
-        """Return who has which content. A chat template decides what the model is told, so no guest provides one."""
+        """Return each content that is offered for a path, with the members that have it.
+
+        A chat template decides what the model is told, so guests, who joined by ticket, provide no tokenizer files. The
+        path of a text chunk has to end with its hash.
+        """
         offers: dict[Blob, list[str]] = {}
+        # Each path has its own order of providers.
         for peer in sorted(self.disks, key=lambda peer: zlib.crc32(f"{peer}{path}".encode())):
             disk = self.disks[peer]
             blob = None if kind is Kind.TOKENIZER and disk.is_guest else disk.files.get(path)
@@ -247,26 +266,28 @@ class Keeper:
 
     def _read_listings(self, now: float, peer: str) -> None:
         """Fetch the listings that a peer has announced, and note its files when all are here."""
-        said = self._announced[peer]
+        announced = self._announced[peer]
         up = self._peers[peer]
-        root = Blob(said.digest, said.size)
+        root = Blob(announced.digest, announced.size)
         blobs = [root, *(self._listing(root) or {}).values()]
-        if not all(one.size > 0 for one in blobs) or sum(one.size for one in blobs) > MAX_LISTING_BYTES:
+        if not all(blob.size > 0 for blob in blobs) or sum(blob.size for blob in blobs) > MAX_LISTING_BYTES:
             self._unread.discard(peer)
             self._out.append(Notify(CopyDamaged("a listing", (up.name,))))
-        elif missing := [one for one in blobs if self._listing(one) is None]:
-            busy = sum(not path and peer in one.providers for one, path in self._downloads.values())
+        elif missing := [blob for blob in blobs if self._listing(blob) is None]:
+            busy = sum(not path and peer in download.providers for download, path in self._downloads.values())
             for blob in missing[: max(0, MAX_SMALL - busy)]:
                 self._begin(now, blob, [peer], "")
         else:
-            disk = Disk(person_of(peer, up.group, up.ticket), {}, said.is_full, bool(up.ticket))
+            disk = Disk(person_of(peer, up.group, up.ticket), {}, announced.is_full, bool(up.ticket))
             self.disks[peer] = self._with_files(peer, disk, {blob: self._listings[blob] for blob in blobs[1:]})
             self._unread.discard(peer)
             self.progress_at = now
-        roots = [Blob(one.digest, one.size) for one in self._announced.values()]
-        if (peer not in self._unread and all(one in self._listings for one in roots)) or len(self._listings) > 1 << 12:
-            used = {*roots, *(blob for one in roots for blob in self._listings.get(one, {}).values())}
-            self._listings = {blob: one for blob, one in self._listings.items() if blob in used}
+        # Drop the cached listings that no announcement refers to, once all roots are known or the cache is too large.
+        roots = [Blob(message.digest, message.size) for message in self._announced.values()]
+        are_roots_known = peer not in self._unread and all(blob in self._listings for blob in roots)
+        if are_roots_known or len(self._listings) > 1 << 12:
+            used = {*roots, *(blob for peer_root in roots for blob in self._listings.get(peer_root, {}).values())}
+            self._listings = {blob: files for blob, files in self._listings.items() if blob in used}
 
     def _with_files(self, peer: str, disk: Disk, listings: dict[Blob, Files]) -> Disk:
         """Return a peer's disk with the files of its listings. Only those that have changed are read."""
@@ -274,13 +295,14 @@ class Keeper:
         earlier = self.disks.get(peer)
         self._read[peer] = listings
         files = dict(earlier.files if earlier else {})
-        new = {path: one for blob in listings if blob not in before for path, one in listings[blob].items()}
+        new = {path: content for blob in listings if blob not in before for path, content in listings[blob].items()}
         gone = [path for blob in before.keys() - listings.keys() for path in before[blob] if path not in new]
         changed = [*gone, *(path for path in new if path not in files)] if earlier else None
         for path in gone:  # only these, since a dictionary with gaps is several times slower to copy
             files.pop(path, None)
         files.update(new)
-        if self._rules.is_on_nodes:  # a club's member could pose as somebody else in this way
+        # A marker file names the node's disk. It is not believed in a club, whose member could pose as somebody else.
+        if self._rules.is_on_nodes:
             disk = replace(disk, person=next((path for path in files if path.startswith(DISK)), disk.person))
         return replace(disk, files=files).following(earlier or self.disks[self._me], changed)
 
@@ -290,6 +312,7 @@ class Keeper:
         return self._listings.get(blob)
 
     def _begin(self, now: float, blob: Blob, providers: list[str], path: str) -> None:
+        """Start a download, or add providers to one under way. `path` is empty for a listing."""
         if blob.digest not in self._retry_at:
             new = Download(TransferKind.FILE, blob.digest, blob.size, PATIENCE_S)
             download, _ = self._downloads.setdefault(blob.digest, (new, path))
@@ -306,6 +329,7 @@ class Keeper:
             self._retry_at[download.name] = now + RETRY_S
 
     def _finish(self, now: float, download: Download, path: str) -> None:
+        """Verify a complete download and store it. Report a damaged one, and retry it with other providers or later."""
         data = download.data()
         blob = Blob(download.name, download.length)
         try:

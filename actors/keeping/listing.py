@@ -1,6 +1,9 @@
-"""What a member has in its folder of the store, in a form in which only changes have to travel.
+"""Describes the files in a member's checkpoint folder, in a form in which only changes have to travel.
 
-A member announces the hash of its root listing. That names the listing of each folder by its hash, and those name the
+Members that keep checkpoints on their own disks need to know who has which file. A *listing* maps names to hashes and
+sizes. `Keeper` builds its own with `Listings`, and parses its peers' with `read_listing`.
+
+A member announces the hash of its root listing. The root names each folder's listing by its hash, and those name the
 files by theirs. All three are fetched by hash, so a folder that is the same at two members costs nothing.
 """
 
@@ -36,14 +39,14 @@ DISK = "wishes/disk-"
 
 
 class Blob(NamedTuple):
-    """Stands for the content of a file or a listing."""
+    """The hash and size that identify the content of a file or a listing."""
 
     digest: bytes
     size: int
 
     @staticmethod
     def of(data: bytes) -> Blob:
-        """Return what stands for these bytes."""
+        """Return the hash and size of these bytes."""
         return Blob(blake3(data).digest(), len(data))
 
 
@@ -67,7 +70,8 @@ class Snapshot(dict[str, Blob]):
         earlier: Files = {} if before is None else before
         self.before = None if before is None else weakref.ref(before)
         self.changed = {path for path in (files if before is None else touched) if files.get(path) != earlier.get(path)}
-        added, removed = (sum(one[path].size for path in self.changed if path in one) for one in (files, earlier))
+        added = sum(files[path].size for path in self.changed if path in files)
+        removed = sum(earlier[path].size for path in self.changed if path in earlier)
         self.total_bytes: int = (0 if before is None else before.total_bytes) + added - removed
 
 
@@ -80,7 +84,7 @@ def changed_paths(files: Files, earlier: Files) -> Collection[str]:
 
 @dataclass(frozen=True)
 class FilesKept:
-    """To all, after each change: the root listing of what the sender has verified and synced to its disk."""
+    """Announces the root listing of what the sender has verified and synced. Sent to all after each change."""
 
     channel: ClassVar[Channel] = Channel.CONTROL
 
@@ -109,12 +113,12 @@ class Kind(IntEnum):
 
 
 class Place(NamedTuple):
-    """What the path of a file says."""
+    """What a file's path tells: its kind, and the checkpoint, part and stage to which it belongs, if any."""
 
     kind: Kind
     checkpoint: CheckpointId | None
     part: str
-    """For an index and its data files, the beginning that their paths share. For a piece, its bundle."""
+    """For an index and its data files, the prefix that their paths share. For a text chunk, its bundle's hash."""
     stage: int
 
 
@@ -137,10 +141,10 @@ _PATHS = {
 def place_of(path: str) -> Place | None:
     """Return what a path is; None if a store has no such file. No other path of a peer ever reaches the disk."""
     for kind, pattern in _PATHS.items():
-        if found := re.fullmatch(pattern, path, re.ASCII):
-            named = found.groupdict("")
-            id = CheckpointId.parse(named.get("id", ""))
-            return Place(kind, id, named.get("part") or named.get("bundle", ""), int(named.get("stage", -1)))
+        if match := re.fullmatch(pattern, path, re.ASCII):
+            groups = match.groupdict("")
+            id = CheckpointId.parse(groups.get("id", ""))
+            return Place(kind, id, groups.get("part") or groups.get("bundle", ""), int(groups.get("stage", -1)))
     return None
 
 

@@ -1,5 +1,9 @@
 """Which snapshots a participant on a Ray cluster should have. Pure rules, by which all agree without a vote.
 
+A snapshot on a node's own disk is lost with that node, so other nodes, the stage's *keepers*, copy it. Each participant
+announces its files (`SnapshotsKept`). `SnapshotKeeper` builds a `SnapshotSpread` from all announcements and asks it
+what to fetch and keep. A `Place` is a pair (timeline, commit).
+
 A run can only return to a commit of which every stage has a snapshot. So all stages move through the same two commits:
 
 - The *safe* commit is the newest one that has reached the keepers of all stages. Nobody deletes it.
@@ -21,7 +25,7 @@ from checkpoint.states.snapshot_folder import MAX_SNAPSHOTS, Place
 
 NO_PLACE: Place = (-1, -1)
 TINY_STATE_BYTES = 64 << 20
-"""Copies of a stage that takes no more memory cost next to nothing."""
+"""A stage up to this size is kept on the most nodes, since its copies cost next to nothing."""
 
 
 @dataclass(frozen=True, order=True)
@@ -43,7 +47,7 @@ class KeptSnapshot:
 
 @dataclass(frozen=True)
 class SnapshotsKept:
-    """To all but guests, after each change: the sender's snapshots, and whether it takes more."""
+    """Announces the sender's snapshots, and whether it takes more. Sent after each change to all but guests."""
 
     channel: ClassVar[Channel] = Channel.CONTROL
 
@@ -138,15 +142,18 @@ class SnapshotSpread:
         return bool(self._replicas[stage]) and not self._replica_nodes(stage)
 
     def _choose_keepers(self) -> list[list[str]]:
-        """Replicas come first, since they write the same snapshot anyway. Then the nodes that keep the fewest bytes."""
+        """Choose each stage's keepers, at most one on a node.
+
+        Replicas come first, since they write the same snapshot anyway. Then come the nodes that keep the fewest bytes.
+        """
         disks = self._disks
-        able = [peer for peer in sorted(disks) if not (disks[peer].is_full or disks[peer].is_leaving)]
+        with_room = [peer for peer in sorted(disks) if not (disks[peer].is_full or disks[peer].is_leaving)]
         node_bytes: Counter[str] = Counter()
         peer_bytes: Counter[str] = Counter()
         keepers = []
         for stage in self._stages:
             ranked = []
-            for peer in able:
+            for peer in with_room:
                 disk = disks[peer]
                 if disk.is_member or self._is_ending(stage):
                     is_replica = disk.is_member and disk.stage == stage
@@ -174,6 +181,7 @@ class SnapshotSpread:
         return any(self._disks[peer].node != node for peer in self.keepers[stage])
 
     def _lacks_copies(self, stage: int, place: Place) -> bool:
+        """Whether a snapshot is on fewer nodes than are wanted, as far as its keepers could provide them."""
         nodes = self.nodes_with(stage, place)
         possible = nodes | {self._disks[peer].node for peer in self.keepers[stage]}
         return len(nodes) < min(self._wanted_nodes[stage], len(possible))
@@ -187,7 +195,7 @@ class SnapshotSpread:
         return [peer for peer, file in files.items() if file == snapshot]
 
     def _offered(self, stage: int, place: Place) -> KeptSnapshot:
-        """If replicas have written different bytes, most of them are taken to be right."""
+        """Return a stage's snapshot of a commit: the most common file, if replicas have written different bytes."""
         return Counter(self._files[stage][place].values()).most_common(1)[0][0]
 
     def to_load(self, stage: int, step: int) -> KeptSnapshot | None:
@@ -215,18 +223,20 @@ class SnapshotSpread:
         ]
 
     def to_keep(self, own_stage: int, files: Sequence[KeptSnapshot]) -> set[KeptSnapshot]:
-        """Return those of a participant's files that stay: at most four of each stage, and usually one or two."""
+        """Return the files that a participant should not delete: at most four of each stage, and usually one or two."""
         current = sorted(file for file in files if self._is_current(file.place))
         kept = {file for file in current if file.place in (self.safe, self.target)}
         for stage in {file.stage for file in current}:
             later = [file for file in current if file.stage == stage and file.place > self.safe]
             # A stage with a slow disk may still be writing the one before the newest.
             kept.update(later[-2:] if stage == own_stage or self.safe == NO_PLACE else later[-1:])
-        # Replicas that disagree go back to older ones. On a crowded disk, the copies matter more.
+        # Keep older snapshots of the own stage too, since replicas that disagree go back to them. A large stage does so
+        # only if the disk holds no copies of other stages, which matter more.
         own = [file for file in current if file.stage == own_stage]
         if own and (self._stage_bytes[own_stage] <= SMALL_STATE_BYTES or len(own) == len(current)):
             spare = [file for file in reversed(own) if file not in kept]
-            kept.update(spare[: max(0, MAX_SNAPSHOTS - len(own) + len(spare))])
+            already_kept = len(own) - len(spare)
+            kept.update(spare[: max(0, MAX_SNAPSHOTS - already_kept)])
         return kept
 
     def known_copies(self) -> KnownCopies:

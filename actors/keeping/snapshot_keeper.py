@@ -1,4 +1,9 @@
-"""One participant's side of copying snapshots among the nodes of a Ray cluster, without files or sockets."""
+"""One participant's side of copying snapshots among the nodes of a Ray cluster, without files or sockets.
+
+A snapshot on a node's own disk is lost with that node, so other nodes keep copies. `SnapshotKeeper` collects the
+participants' announcements, applies the rules of `snapshot_choice.py`, and returns a `Plan` of what to send, delete and
+fetch. A commit is *safe* once every stage's snapshot of it has enough copies. A `Place` is a pair (timeline, commit).
+"""
 
 from __future__ import annotations
 
@@ -45,13 +50,13 @@ class Plan:
     messages: list[Send]
     delete: list[KeptSnapshot]
     fetch: list[KeptSnapshot]
-    """The most urgent comes first."""
+    """The snapshots to download, the most urgent first."""
     load: KeptSnapshot | None
-    """The one of these for which the run waits."""
+    """The entry of `fetch` that this participant has to load before the run can go on, if any."""
 
 
 class SnapshotKeeper:
-    """Each participant announces what it has, and fetches what it lacks and should have, as `Keeper` does.
+    """Announces this participant's snapshots, and plans to fetch those that it lacks and should have.
 
     The caller reports peers, announcements and failures as they come, and then calls `plan`. It also does so every few
     seconds. Guests with tickets must not be reported, since snapshots are not sealed.
@@ -73,7 +78,7 @@ class SnapshotKeeper:
         self._told = self._own
         """The last announcement to all."""
         self._untold: set[str] = set()
-        """The peers that may have missed it."""
+        """The peers that may have missed the last announcement."""
         self._announce_at = -math.inf
         self._full_until = -math.inf
         self.hung_s = HUNG_S + max(stage_bytes, default=0) / HUNG_BYTES_PER_S
@@ -81,19 +86,22 @@ class SnapshotKeeper:
         self._saving_since: dict[Place, float] = {}
         self._unusable: deque[KeptSnapshot] = deque(maxlen=MAX_UNUSABLE)
         self.spread = SnapshotSpread({me: self._own}, stage_bytes, self._is_current)
-        """As of the last plan."""
+        """Where all snapshots are and should be, as of the last plan."""
 
     def _is_current(self, place: Place) -> bool:
         return place != NO_PLACE and place[0] == self._timeline_of(place[1])
 
     def peer_up(self, peer: str) -> None:
-        """A participant can be reached."""
+        """Note that a participant can be reached, so that the next plan sends it an announcement."""
         if peer not in self.peers:
             self.peers.add(peer)
             self._untold.add(peer)
 
     def peer_lost(self, peer: str) -> None:
-        """It may have told only some of its last copy, so that the others have not seen a commit become safe."""
+        """Forget a participant, and announce at the next plan whatever was left for the others to deduce.
+
+        The lost one may have told only some peers of its last copy, so the others have not seen a commit become safe.
+        """
         self.peers.discard(peer)
         if self._announced.pop(peer, None) is not None and self._own != self._told:
             self._announce_at = -math.inf
@@ -105,7 +113,7 @@ class SnapshotKeeper:
         self._announced[peer] = message
 
     def disk_failed(self, now: float) -> None:
-        """The disk has no room for a copy, or hangs."""
+        """Announce this participant as full for `FULL_S`, because its disk has no room for a copy, or hangs."""
         self._full_until = now + FULL_S
 
     def give_up(self, snapshot: KeptSnapshot) -> None:
@@ -135,11 +143,15 @@ class SnapshotKeeper:
         load = spread.to_load(state.stage, state.step) if state.needs_copy else None
         wanted = [snapshot for snapshot in spread.to_copy(self._me) if not _writes_itself(state, snapshot)]
         here = {(file.stage, file.place) for file in files}
-        fetch = [one for one in filter(None, [load, *wanted]) if (one.stage, one.place) not in here]
+        fetch = [file for file in filter(None, [load, *wanted]) if (file.stage, file.place) not in here]
         return Plan(self._announcements(now), sorted(set(files) - kept), fetch, load if load in fetch else None)
 
     def _announcements(self, now: float) -> list[Send]:
-        """All see for themselves that a commit is safe, and that older ones go. That saves a third of the messages."""
+        """Return the announcements that are due: to all after a change or `ANNOUNCE_S`, else only to new peers.
+
+        A new safe commit, and the deletion of older snapshots, count as no change, since all participants deduce them.
+        That saves a third of the messages.
+        """
         receivers = self._untold & self.peers
         self._untold = set()
         if now >= self._announce_at or self._own != _from_safe(self._told, self._own.safe):
@@ -151,7 +163,11 @@ class SnapshotKeeper:
 
 def _from_safe(announcement: SnapshotsKept, safe: Place) -> SnapshotsKept:
     """Return an announcement without the snapshots before a safe commit."""
-    return replace(announcement, safe=safe, snapshots=tuple(one for one in announcement.snapshots if one.place >= safe))
+    return replace(
+        announcement,
+        safe=safe,
+        snapshots=tuple(snapshot for snapshot in announcement.snapshots if snapshot.place >= safe),
+    )
 
 
 def _writes_itself(state: OwnState, snapshot: KeptSnapshot) -> bool:

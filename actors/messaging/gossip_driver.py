@@ -1,4 +1,10 @@
-"""One member of the mesh in real time: the membership core with its links, its clock and its state on disk."""
+"""Runs the gossip membership protocol in real time, inside a participant's event loop.
+
+`Membership`, the *core*, is a state machine without I/O. `GossipDriver` turns calls from the participant and from the
+links into its events, carries out its effects, and keeps its timer. It also saves to `mesh.json` what the next process
+needs after a restart: other members' addresses, revoked invitations, and the *incarnation*, which is the version number
+of this member's signed record.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +29,7 @@ from checkpoint.storage.atomic_file import atomic_write
 
 log = logging.getLogger("tessera.mesh")
 
-# Time between two writes of incarnation and addresses; the second if the view has changed since. With more, a process
+# Seconds between two saves of `mesh.json`: usually, and if the view has changed meanwhile. With more, a process
 # that crashes knows fewer current addresses at its restart; with less, the disk is written more often.
 SAVE_INTERVAL_S = 5.0
 SAVE_INTERVAL_CHANGED_S = 1.0
@@ -115,7 +121,8 @@ class GossipDriver:
 
     def join(self, addresses: tuple[str, ...]) -> None:
         """Find the mesh through these addresses (`tcp:host:port`), and through those that an earlier process saved."""
-        self._handle(events.Join((*addresses, *(one for one in self._known_addresses if one not in addresses))))
+        saved = (address for address in self._known_addresses if address not in addresses)
+        self._handle(events.Join((*addresses, *saved)))
 
     def revoke(self, statements: Iterable[bytes]) -> None:
         """Take revocations that the run's owner has signed, and spread them."""
@@ -131,7 +138,7 @@ class GossipDriver:
         self._handle(events.Hint(peer, reason))
 
     def nodes_silent(self, names: Collection[str]) -> None:
-        """Take the driver's word that the nodes of these members do not answer at all."""
+        """Pass on the report of the run's driver that the nodes of these members do not answer at all."""
         for peer in [peer for peer in self.core.live if self.name_of(peer) in names]:
             self._handle(events.NodeSilent(peer))
 
@@ -178,22 +185,22 @@ class GossipDriver:
     # Called by the links
 
     def on_gossip(self, peer_id: str, data: bytes) -> None:
-        """An authenticated peer sent a message."""
+        """Decode and handle a message from an authenticated peer. An invalid one is counted and dropped."""
         try:
             message = decode(data)
         except RefusedError as error:
             count = self.core.refused[error.reason] = self.core.refused[error.reason] + 1
-            if count & (count - 1) == 0:  # whenever their number has doubled
+            if count & (count - 1) == 0:  # a power of two, so that a flood does not fill the log
                 log.warning("refused a gossip message from %s: %s (%d so far)", peer_id[:8], error, count)
             return
         self._handle(events.Received(peer_id, message))
 
     def on_gossip_broken(self, peer_id: str) -> None:
-        """A link broke unexpectedly."""
+        """Tell the core that a link broke unexpectedly, so that it probes the peer."""
         self._handle(events.LinkBroken(peer_id))
 
     def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
-        """No link formed."""
+        """Tell the core that no link formed, and whether the peer's machine refused the connection."""
         self._handle(events.Unreachable(peer_id, refused))
 
     # Effects and timer
@@ -242,7 +249,10 @@ class GossipDriver:
     # State on disk
 
     def _save_when_due(self) -> None:
-        """Save at once when the first members are found: a process killed right after that has to find them again."""
+        """Save if the interval has passed, or at once when the first members are found.
+
+        A process that is killed right after it has found them has to find them again.
+        """
         age = self._loop.time() - self._saved_at
         changed = self._changed_since_save and (age > SAVE_INTERVAL_CHANGED_S or not self._known_addresses)
         if changed or age > SAVE_INTERVAL_S:
@@ -286,9 +296,10 @@ class SavedMesh:
 def save_revocations(folder: Path, statements: Iterable[bytes]) -> None:
     """Add revocations to the state of a participant that does not run now. It spreads them later. Raises OSError."""
     saved = read_saved(folder)
-    if added := [one for one in statements if one not in saved.revoked]:
+    if added := [wire for wire in statements if wire not in saved.revoked]:
         with atomic_write(folder / FILE) as file:
-            file.write(json.dumps(vars(saved) | {"revoked": [one.hex() for one in (*saved.revoked, *added)]}).encode())
+            revoked = [wire.hex() for wire in (*saved.revoked, *added)]
+            file.write(json.dumps(vars(saved) | {"revoked": revoked}).encode())
 
 
 def read_saved(folder: Path | None) -> SavedMesh:
@@ -299,8 +310,8 @@ def read_saved(folder: Path | None) -> SavedMesh:
     try:
         data = json.loads((folder / FILE).read_text())
         incarnation = int(data["incarnation"])
-        addresses = [str(one) for one in data["addresses"]][:MAX_SAVED_ADDRESSES]
-        revoked = tuple(bytes.fromhex(one) for one in data["revoked"])
+        addresses = [str(address) for address in data["addresses"]][:MAX_SAVED_ADDRESSES]
+        revoked = tuple(bytes.fromhex(wire) for wire in data["revoked"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         log.warning("%s is damaged (%s) and is ignored", folder / FILE, error)
         return nothing

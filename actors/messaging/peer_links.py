@@ -1,7 +1,8 @@
 """The links of one participant to the others of its run.
 
 Gossip says which participants there are, and the transport which links are up. From both, the protocol learns which
-peers it can work with.
+peers it can work with: `PeerLinks` sends it `PeerUp` and `PeerLost`, and queues its outgoing messages. In a large mesh,
+an unused link is on *standby*: it has no connection until a message is sent, and its peer is presumed to be up.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class MeshTransport(Transport, Protocol):
         """Links of the gossip protocol."""
 
     def on_dial_refused(self, peer_id: str, address: str) -> None:
-        """Gossip was refused at the peer's address, so a broken link to it is lost at once."""
+        """Give up a broken link to the peer at once, because its address has refused a gossip connection."""
 
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: drop everything to (and from) these peers; an empty set heals."""
@@ -80,7 +81,7 @@ class PeerLinks:
         """Bytes that `traffic` has returned already."""
 
     def begin(self) -> None:
-        """The run begins here: make links, and report them to the protocol."""
+        """Make the links and start reporting them to the protocol. Called when the run begins for this participant."""
         self._began = True
         self._refresh()
 
@@ -102,16 +103,17 @@ class PeerLinks:
     # Called by gossip
 
     def view_changed(self, peer_id: str) -> None:
-        """The gossip view of a participant has changed."""
+        """Update the links after gossip's view of a participant has changed, and tell the protocol if it is gone."""
         if not self._began:
             return
         member = self._gossip.view.member(peer_id)
+        # A new throughput or a suspicion changes no link, and a large mesh has too many of them to refresh for each.
         if (
             member is None
             or not member.takes_part
             or Peer(peer_id, member.name, member.address) != self._peers.get(peer_id)
         ):
-            self._refresh()  # not for a new throughput or a suspicion, of which a large mesh has many
+            self._refresh()
         departure = self._gossip.core.departed.get(peer_id)
         if departure is not None:
             evidence = "" if departure.statement is None else departure.statement.evidence.name.lower()
@@ -134,7 +136,11 @@ class PeerLinks:
         """Keep links to all participants in the view that serve a stage or wait for one."""
         if self._left:
             return
-        peers = {m.peer_id: Peer(m.peer_id, m.name, m.address) for m in self._gossip.view.members if m.takes_part}
+        peers = {
+            member.peer_id: Peer(member.peer_id, member.name, member.address)
+            for member in self._gossip.view.members
+            if member.takes_part
+        }
         before = self._peers
         self._peers = peers
         on_standby = self._transport.set_members(peers)
@@ -150,14 +156,14 @@ class PeerLinks:
     # Called by the transport
 
     def up(self, peer_id: str) -> None:
-        """The link to a peer is up."""
+        """Record that the link to a peer is up, and tell the protocol unless gossip considers the peer gone."""
         self._up.add(peer_id)
         self._presumed.discard(peer_id)
         if peer_id not in self._gossip.core.departed:
             self._tell(self._peer_up(peer_id))
 
     def down(self, peer_id: str, reason: str) -> None:
-        """The link to a peer is lost."""
+        """Drop the queues of a peer whose link is lost, let gossip probe it, and tell the protocol."""
         self._up.discard(peer_id)
         self._presumed.discard(peer_id)
         self._drops.pop(peer_id, None)
@@ -166,7 +172,7 @@ class PeerLinks:
         self._tell(events.PeerLost(peer_id, reason))
 
     def on_dial_refused(self, peer_id: str, address: str) -> None:
-        """Gossip was refused at a peer's address (host:port), so a broken link to it is lost at once."""
+        """Give up a broken link to a peer at once, because its address (host:port) has refused a gossip connection."""
         self._transport.on_dial_refused(peer_id, address)
 
     # Called by the protocol
@@ -196,6 +202,7 @@ class PeerLinks:
         sent = self._transport.sent
         before = self._counted
         boundary = {number: total for number, total in sent.boundary.items() if number >= 0}
+        # Boundary -1 carries token ids into stage 0. They are counted as control traffic.
         tokens = sum(total for number, total in sent.boundary.items() if number < 0)
         self._counted = Traffic(boundary, sent.averaging, sent.control + tokens)
         return Traffic(

@@ -1,4 +1,9 @@
-"""What the transport of one participant calls, and which of its parts gets each call."""
+"""Routes the transport's callbacks to the parts of a participant.
+
+The transport calls `Receiver` for everything that comes from the network. Messages go to the protocols, changes of
+links to `PeerLinks`, and gossip to `GossipDriver`. `TensorAdmission` checks tensors twice: their shapes before memory
+is allocated, and their values once they have arrived.
+"""
 
 from __future__ import annotations
 
@@ -43,17 +48,17 @@ class GossipReceiver:
         self._on_refused = on_refused
 
     def on_gossip(self, peer_id: str, data: bytes) -> None:
-        """A member sent a message."""
+        """Pass on a member's message."""
         if self._driver is not None:
             self._driver.on_gossip(peer_id, data)
 
     def on_gossip_broken(self, peer_id: str) -> None:
-        """A gossip link broke unexpectedly."""
+        """Pass on that a gossip link broke unexpectedly."""
         if self._driver is not None:
             self._driver.on_gossip_broken(peer_id)
 
     def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
-        """A gossip link did not form."""
+        """Pass on that a gossip link did not form. A refused connection is also reported to `on_refused`."""
         if self._on_refused is not None and refused and peer_id:
             self._on_refused(peer_id, address.removeprefix("tcp:"))
         if self._driver is not None:
@@ -62,7 +67,7 @@ class GossipReceiver:
 
 @dataclass(frozen=True)
 class Destinations:
-    """Parts of a participant that has joined the mesh."""
+    """The parts to which `Receiver` passes calls, once its participant has joined the mesh."""
 
     gossip: GossipDriver
     peers: PeerLinks
@@ -98,7 +103,7 @@ class Receiver:
         self.gossip.connect(to.gossip, to.peers.on_dial_refused)
 
     def on_message(self, peer_id: str, message: object, tensors: tuple[Array, ...]) -> None:
-        """Pass a peer's message to the protocol."""
+        """Pass a peer's message to the protocol, unless its tensors have impossible values."""
         if self._to is None:
             return
         if wrong := self._to.admission.wrong_values(message, tensors):

@@ -1,4 +1,9 @@
-"""The messages of a participant on the wire. How each of them travels is declared beside its class."""
+"""Builds the table of all message classes that a participant may send or receive.
+
+The transport needs this *registry* to encode and parse messages. Each class declares a `channel`, from which follow its
+*lane* (the link's connection for control messages, or that for tensors), the number of its tensors, and the traffic
+class under which its bytes are counted. *Background* messages give way to all others.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Three send queues for each peer, against head-of-line blocking: control messages, tensors and state transfers."""
+"""Three send queues for each peer, against head-of-line blocking: control messages, tensors and state transfers.
+
+The protocols send without waiting, but a link accepts only so many bytes at a time. So `PeerLinks.send` puts each
+message here, and one task for each queue hands it to the transport. A message's *payload* is its tensors, or a
+reference to them that is resolved only when the message is sent.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,7 @@ memory."""
 MAX_QUEUED_BYTES = 1 << 30
 """The most bytes of tensors in one queue. A single message always fits."""
 SLOWEST_BYTES_PER_S = 1 << 16
+"""The send timeout is long enough for one activation to pass at this rate."""
 
 
 @dataclass(frozen=True)
@@ -54,10 +60,10 @@ def send_limits(spec: ParticipantSpec) -> SendLimits:
     """Return the limits for the activations of a run."""
     train = spec.train
     codecs = used_codecs(spec.codec, spec.model, spec.train, spec.layout.stages)
-    sizes = [boundary_bytes_per_token(codec, spec.model, way) for codec in codecs for way in Direction]
-    activation = math.ceil(train.microbatch_size * train.seq_len * max(sizes, default=0))
+    sizes = [boundary_bytes_per_token(codec, spec.model, direction) for codec in codecs for direction in Direction]
+    activation_bytes = math.ceil(train.microbatch_size * train.seq_len * max(sizes, default=0))
     return SendLimits.of(
-        activation, train.num_microbatches + spec.codec_steps.most_validations(train.validation_microbatches)
+        activation_bytes, train.num_microbatches + spec.codec_steps.most_validations(train.validation_microbatches)
     )
 
 
@@ -154,7 +160,8 @@ class SendQueues:
     def put(self, to: str, message: object, payload: Payload) -> None:
         """Queue a message."""
         priority = Priority.of(message, payload)
-        if isinstance(payload, ChunkOf) and isinstance(payload.source, LiveState):  # an update may come before its turn
+        # Read a shard's live memory now: the next update may overwrite it while the message waits.
+        if isinstance(payload, ChunkOf) and isinstance(payload.source, LiveState):
             payload = self._resolve(payload)
         queue = self._queues.get((to, priority))
         if queue is None:
