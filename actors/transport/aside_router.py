@@ -1,4 +1,10 @@
-"""Carries short messages of the transport itself to any member: over its link, or in an envelope through relays."""
+"""Carries short messages of the transport itself to any member: over its link, or in an envelope through relays.
+
+An *aside* is such a message: gossip, a request to dial, or a renewed certificate, for example. In a large mesh, most
+pairs of members have no open link. An aside then travels in a signed *envelope* through *relays*, which are members
+with a reachable address; `overlay/` chooses the route. `TcpTransport` calls `tell` to send one, and `on_envelope` for
+each that arrives.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +29,7 @@ MAX_CONTENT = 65 << 10
 MIN_GOSSIP = 2
 """Gossip connections that stay open however many links are in use."""
 WINDOW = 64
-"""Later messages of a sender that may overtake one."""
+"""The envelope numbers remembered for each sender, against replays. Fewer later envelopes may overtake one."""
 
 # What an envelope costs its sender, in units of `WorkRate`. With less, its flood makes others slow its relay down.
 WORK = 10.0
@@ -31,7 +37,7 @@ BYTES_PER_WORK = 50
 
 
 class Envelopes:
-    """Makes and checks signed messages that others pass on. These can read, drop or delay one, not change or repeat it.
+    """Signs and checks envelopes. A relay can read, drop or delay one, but cannot change or replay it.
 
     Args:
         identity: of this participant.
@@ -56,31 +62,31 @@ class Envelopes:
         return replace(unsigned, signature=self._identity.sign(self._signed(unsigned)))
 
     def check(self, envelope: Envelope) -> None:
-        """Raise WireError unless its sender has made it."""
+        """Raise WireError unless the envelope is within the limits of size and hops, and its sender has signed it."""
         if len(envelope.content) > MAX_CONTENT or not 0 <= envelope.hops_left < self._max_hops:
             raise WireError("bad-envelope", "it is too long, or its way is")
         if not is_signed(envelope.sender, self._signed(envelope), envelope.signature):
             raise WireError("bad-envelope", f"{envelope.sender[:8]} has not signed it")
 
     def admits(self, envelope: Envelope, now: float, times: int = 1, *, from_sender: bool = False) -> bool:
-        """Whether a checked envelope has come at most these `times`, and its sender has not sent too many. Counts it.
+        """Count a checked envelope, and return whether it has come at most `times` times and its sender is in budget.
 
         A repeat costs its sender only if it comes `from_sender`, since others can repeat an envelope.
         """
-        left = self._opened.setdefault(envelope.sender, {})
+        admissions_left = self._opened.setdefault(envelope.sender, {})
         number = envelope.number
-        is_new = number not in left
-        if is_new and len(left) == WINDOW:
-            if number < (lowest := min(left)):
+        is_new = number not in admissions_left
+        if is_new and len(admissions_left) == WINDOW:
+            if number < (lowest := min(admissions_left)):
                 return False
-            del left[lowest]
-        if not left.setdefault(number, times):
+            del admissions_left[lowest]
+        if not admissions_left.setdefault(number, times):
             return False
-        left[number] -= 1
+        admissions_left[number] -= 1
         work = self._work.setdefault(envelope.sender, WorkRate())
         if is_new or from_sender:
-            if work.spend(0.0, now):
-                left[number] = 0
+            if work.spend(0.0, now):  # the sender is over its budget already
+                admissions_left[number] = 0
                 return False
             work.spend(WORK + len(envelope.content) / BYTES_PER_WORK, now)
         return True
@@ -97,7 +103,7 @@ class Envelopes:
 
 @dataclass(eq=False, repr=False)
 class AsideRouter:
-    """Best effort: senders repeat what matters."""
+    """Sends, forwards and delivers asides. Delivery is best effort, so senders repeat what matters."""
 
     table: LinkTable
     """Members and links."""
@@ -135,7 +141,10 @@ class AsideRouter:
         return self.table.answering() if self.table.is_crowded else []
 
     def surplus(self, connected: Sequence[str], most: int) -> list[str]:
-        """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
+        """Return the members whose gossip connections should close, so that at most `most` peers stay connected.
+
+        They are taken from the front of `connected`, among those whose link is on standby. `MIN_GOSSIP` always stay.
+        """
         table = self.table
         if not table.is_crowded:
             return []
@@ -151,13 +160,13 @@ class AsideRouter:
             self.envelopes.check(envelope)
             from_sender = source == envelope.sender
             source = envelope.sender
-            passes = envelope.to != self.table.own_id
-            if passes and not envelope.hops_left:  # it must not count for a copy that can still arrive
+            is_for_another = envelope.to != self.table.own_id
+            if is_for_another and not envelope.hops_left:  # it must not count for a copy that can still arrive
                 return
-            times = self.table.overlay.max_passes if passes else 1
+            times = self.table.overlay.max_passes if is_for_another else 1
             if not self.envelopes.admits(envelope, asyncio.get_running_loop().time(), times, from_sender=from_sender):
                 return
-            if passes:
+            if is_for_another:
                 self._pass_on(envelope)
             elif isinstance(message := LINK_MESSAGES.decode(envelope.content), Aside):
                 self.deliver(sender.peer, message)

@@ -1,4 +1,9 @@
-"""The interface of a transport, and the events that it reports."""
+"""The interface of a transport, and the events that it reports.
+
+A transport keeps a *link* to each other member, and delivers messages with their tensors over it. A link has two
+*lanes*, each with its own connection: one for control messages, and a *bulk* lane for tensors. The participant calls
+`Transport`, and receives the calls of `TransportEvents`.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +87,7 @@ class Transport(Protocol):
 
 
 def keeps_link(before: Peer | None, now: Peer) -> bool:
-    """Whether a link to `before` is still good: nothing has changed, or it now listens beyond loopback, too."""
+    """Whether a link to `before` still serves the peer `now`: nothing has changed, or it has left loopback."""
     if before is None or (before.peer_id, before.name) != (now.peer_id, now.name):
         return False
     if now.address == before.address:

@@ -1,4 +1,10 @@
-"""Makes the connections of links, by dialling the addresses of their peers."""
+"""Makes the connections of links, by dialling the addresses of their peers.
+
+A link has two *lanes* (control and bulk), each with one connection. Whenever a lane needs one, its `Redial` calls
+`Dialer.dial` through the transport. That opens a TCP connection, does the TLS handshake, and exchanges *hellos*: the
+first messages, which name the run, the lane and how many messages have arrived. A peer without an address is asked to
+dial this participant instead.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,7 @@ CONNECT_S = 4.0
 """Time limit for the connection to a peer's address. With less, lost packets end an attempt; with more, a peer behind
 a firewall is called through a relay later."""
 ASK_AGAIN_S = 1.0
-"""A peer without an address is asked this often to dial: other members may have had to pass the request on."""
+"""Seconds between requests that a peer without an address should dial. Other members may have to forward them."""
 
 
 @dataclass(eq=False, repr=False)
@@ -70,10 +76,10 @@ class Dialer:
         return await self._agree(link, lane, connection)
 
     def seek_direct_path(self, link: PeerLink, lane: Lane, relayed: Connection) -> None:
-        """A lane has got a relayed connection, whoever has dialled it. A subclass may look for a better one."""
+        """Do nothing. Called when a lane gets a relayed connection, so that a subclass can look for a direct one."""
 
     async def close(self) -> None:
-        """Replace no more connections."""
+        """Do nothing. A subclass stops replacing relayed connections here."""
 
     async def _connect_through_relay(self, link: PeerLink, lane: Lane) -> Connection:
         """Return a connection to a peer that cannot be dialled. Raises OSError or ValueError."""
@@ -101,12 +107,12 @@ class Dialer:
         return connection
 
     async def _agree(self, link: PeerLink, lane: Lane, connection: Connection) -> bool:
-        """Exchange hellos; return whether the lane has a connection.
+        """Exchange hellos, and return whether the lane has a connection.
 
-        Its earlier one is not read meanwhile: the hello says how many messages have arrived.
+        The lane's earlier connection is not read meanwhile, since the hello says how many messages have arrived.
         """
-        place = link.lanes[lane]
-        earlier = place.connection
+        link_lane = link.lanes[lane]
+        earlier = link_lane.connection
         self.connections.assign(connection, link, lane)
         try:
             if connection.peer_id != link.peer.peer_id:
@@ -116,12 +122,12 @@ class Dialer:
                 return False
             if earlier is not None:
                 earlier.pause("it is replaced", True)
-            place.pending = connection
+            link_lane.pending = connection
             connection.send_now(link.hello(lane))
             await asyncio.wait({connection.agreed, connection.closed}, return_when=asyncio.FIRST_COMPLETED)
             return connection.agreed.done()
         finally:
-            place.pending = None
+            link_lane.pending = None
             if not connection.agreed.done():
                 connection.abort("the handshake failed")
                 if earlier is not None:

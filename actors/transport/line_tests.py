@@ -1,4 +1,7 @@
-"""Lets `tessera doctor --reach` measure the line to this participant, over connections like those of streams.
+"""Lets `tessera doctor --reach` measure the bandwidth to this participant.
+
+A *line test* opens connections like the parallel streams of a link (`streams/`), and moves bytes over them in one
+direction at a time. `StreamOpener` passes each such connection to `LineTests.admit`, and then to `serve`.
 
 Only a machine with a certificate of this run may ask. It needs no link, so it can measure before it joins. The bytes
 are filler: they are dropped, or are zeros. There is one test at a time, and its time and its bytes are bounded.
@@ -56,6 +59,7 @@ class LineTests:
         self._is_allowed = is_allowed
         self._loop = asyncio.get_running_loop()
         self._began_at = deque([-math.inf] * TESTS_PER_HOUR, maxlen=TESTS_PER_HOUR)
+        """When the latest tests began, oldest first."""
         self._test = ("", "")
         """The peer and the token of the latest test."""
         self._streams: dict[Stream, asyncio.TimerHandle] = {}

@@ -1,4 +1,10 @@
-"""The links of one participant to all members, and their connections: which stay open, and one timer for all."""
+"""Keeps the links of one participant to all members, decides which stay connected, and runs their common timer.
+
+`TcpTransport` passes each change of the members to `LinkTable`. A *permanent* link stays connected without traffic. Any
+other goes on *standby* when unused: it closes its connections, and dials again for the next message. A large mesh keeps
+permanent links only to *relays*, members with an address that forward short messages (`overlay/`). `OpenConnections`
+maps each open connection to its link and lane.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +106,7 @@ class LinkTable:
         return [peer_id for peer_id, link in self.links.items() if link.on_standby]
 
     def on_full(self, peer_id: str) -> None:
-        """A relay has too many links. That to it closes, unless it is in use or no other relay has room."""
+        """Close the link to a relay that has too many, unless the link is in use or no other relay has room."""
         link = self.links[peer_id]
         if link.is_permanent and self._kept.on_full(self.overlay, peer_id, self.quiet_s, self._loop.time()):
             self._choose_permanent()
@@ -150,6 +156,7 @@ class LinkTable:
                 self._choose_permanent()
 
     def _give_up_surplus(self, active: list[PeerLink]) -> None:
+        """Shed the links beyond this participant's limit, and tell the members concerned that this relay is full."""
         now = self._loop.time()
         used_at = {link.peer.peer_id: link.used_at for link in active}
         surplus = self._kept.surplus(self.overlay, used_at, self._silent, now)
@@ -182,17 +189,17 @@ class OpenConnections:
         return iter(list(self._places))
 
     def add(self, connection: Connection) -> None:
-        """Add a connection. Of many without a hello, a peer keeps the latest ones."""
+        """Add a connection. If its peer already has too many without a hello, abort the oldest of those."""
         peer_id = connection.peer_id
-        silent = [one for one, place in self._places.items() if place is None and one.peer_id == peer_id]
-        if len(silent) >= MAX_WITHOUT_HELLO:
+        without_hello = [other for other, place in self._places.items() if place is None and other.peer_id == peer_id]
+        if len(without_hello) >= MAX_WITHOUT_HELLO:
             detail = f"{peer_id[:8]} has opened more than {MAX_WITHOUT_HELLO} without a hello"
             self._refusals.count("too-many-connections", detail, peer_id)
-            silent[0].abort("the peer has opened too many connections")
+            without_hello[0].abort("the peer has opened too many connections")
         self._places.setdefault(connection, None)
 
     def assign(self, connection: Connection, link: PeerLink, lane: Lane) -> None:
-        """A connection belongs to a lane of a link."""
+        """Record the link and lane to which a connection belongs."""
         self._places[connection] = (link, lane)
 
     def place_of(self, connection: Connection) -> tuple[PeerLink, Lane] | None:
@@ -205,11 +212,11 @@ class OpenConnections:
         return place[0] if place is not None else None
 
     def remove(self, connection: Connection) -> None:
-        """A connection is closed."""
+        """Forget a closed connection."""
         self._places.pop(connection, None)
 
     async def close(self) -> None:
-        """Close all connections, first in order and then at once."""
+        """Close all connections gracefully, and abort those that are still open after `SHUTDOWN_S`."""
         for end in (Connection.close, Connection.abort):
             for connection in self:
                 end(connection, "closed here")

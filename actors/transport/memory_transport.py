@@ -2,6 +2,10 @@
 
 Messages pass the real encoder and the real parser, so a message that TCP would refuse is refused here, too. Transports
 of one process may run in different event loops, as participants of a simulation do.
+
+Tests and simulations use it in place of `TcpTransport`. Each participant has a `MemoryTransport`, and one `MemoryHub`
+stands for the network between them. The hub's `LinkConditions` decide the delays, losses and partitions. A *bulk*
+message is one of the link's lane for tensors.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ class PerfectConditions:
         return (0.0,)
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
-        """No time."""
+        """Return zero: bytes take no time."""
         return 0.0
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
@@ -82,7 +86,7 @@ class PerfectConditions:
         return (0.0,)
 
     def cut(self, one: str, other: str) -> bool:
-        """Never."""
+        """Return False: there are no partitions."""
         return False
 
     def notice_s(self, observer: str, peer: str, *, up: bool, vanished: bool) -> float:
@@ -90,7 +94,7 @@ class PerfectConditions:
         return 0.0
 
     def refuses(self, peer: str) -> bool:
-        """Always."""
+        """Return True: the machine of a process that ended always refuses connections."""
         return True
 
 
@@ -131,7 +135,7 @@ class MemoryHub:
         self._addresses = {address: "" if peer == peer_id else peer for address, peer in self._addresses.items()}
 
     def leave(self, transport: MemoryTransport) -> None:
-        """A transport closed, or its process ended."""
+        """Remove a transport that has closed, or whose process has ended."""
         if self._transports.get(transport.peer_id) is transport:
             del self._transports[transport.peer_id]
             self.changed()
@@ -163,25 +167,23 @@ class MemoryHub:
 
     def one_way(self, one: str, other: str) -> MemoryTransport | None:
         """Return the transport of `other` if messages from `one` can reach it, otherwise None."""
-        a = self._transports.get(one)
-        b = self._transports.get(other)
-        if (
-            a is None
-            or b is None
-            or {one, other} & self._isolated
-            or a.blocks_sending_to(other)
-            or b.blocks_receiving_from(one)
-        ):
+        sender = self._transports.get(one)
+        receiver = self._transports.get(other)
+        if sender is None or receiver is None or {one, other} & self._isolated:
             return None
-        return b
+        if sender.blocks_sending_to(other) or receiver.blocks_receiving_from(one):
+            return None
+        return receiver
 
     def link_between(self, one: str, other: str) -> MemoryTransport | None:
         """Return the transport of `other` if a link can form: messages pass both ways, and each lists the other."""
-        a = self.one_way(other, one)
-        b = self.one_way(one, other)
-        if a is None or b is None or not (a.knows(other) and b.knows(one)) or self.conditions.cut(one, other):
+        near_end = self.one_way(other, one)
+        far_end = self.one_way(one, other)
+        if near_end is None or far_end is None:
             return None
-        return b
+        if not (near_end.knows(other) and far_end.knows(one)) or self.conditions.cut(one, other):
+            return None
+        return far_end
 
 
 class MemoryGossip:
@@ -220,6 +222,7 @@ class MemoryGossip:
                 other.loop.call_later(delay, other.take_gossip, self._peer_id, bytes(data))
 
     def _unreachable(self, known_as: str, peer_id: str, address: str) -> None:
+        """Report a failed dial: a refusal after one round trip, and silence after `DIAL_S`."""
         refused = not peer_id or self._hub.conditions.refuses(peer_id)
         arrivals = self._hub.conditions.gossip_arrivals(self._peer_id, peer_id) if peer_id else (0.0,)
         if refused and not arrivals:
@@ -228,7 +231,7 @@ class MemoryGossip:
         self._loop.call_later(after, self._events.on_gossip_unreachable, known_as, address, refused)
 
     def take(self, peer_id: str, data: bytes) -> None:
-        """A message arrived, so a connection to its sender is open."""
+        """Deliver a message that has arrived, and note on both sides that a connection to its sender is open."""
         other = self._hub.process(peer_id)
         if other is not None:
             self._linked.add(peer_id)
@@ -236,11 +239,11 @@ class MemoryGossip:
         self._events.on_gossip(peer_id, data)
 
     def add(self, peer_id: str) -> None:
-        """A connection to a peer is open."""
+        """Note that a connection to a peer is open."""
         self._linked.add(peer_id)
 
     def broken_for_all(self) -> None:
-        """This process ended: all connected peers notice it, unless a partition is between."""
+        """Break all connections because this process has ended. Peers behind a partition do not notice it."""
         for peer_id in sorted(self._linked):
             other = self._hub.one_way(self._peer_id, peer_id)
             arrivals = self._hub.conditions.gossip_arrivals(self._peer_id, peer_id)
@@ -249,7 +252,7 @@ class MemoryGossip:
         self._linked.clear()
 
     def broken(self, peer_id: str) -> None:
-        """The connection to a peer broke."""
+        """Report that the connection to a peer broke, if there was one."""
         if peer_id in self._linked:
             self._linked.discard(peer_id)
             self._events.on_gossip_broken(peer_id)
@@ -289,11 +292,11 @@ class _Inbox:
         return self._owner.events.admit(self._peer_id, message, specs) if specs else None
 
     def on_frame(self, message: object, tensors: tuple[Array, ...]) -> None:
-        """A message arrived."""
+        """Deliver a parsed message."""
         self._owner.events.on_message(self._peer_id, message, tensors)
 
     def on_skipped(self, message: object, reason: str) -> None:
-        """A message arrived whose tensors were refused."""
+        """Count a message whose tensors were refused."""
         detail = f"{type(message).__name__} from {self._peer_id[:8]}: {reason}"
         self._owner.refusals.count("not-admitted", detail, self._peer_id)
 
@@ -383,21 +386,21 @@ class MemoryTransport:
         return self._blocks_incoming and peer_id in self._blocked
 
     def on_dial_refused(self, peer_id: str, address: str) -> None:
-        """The peer's machine refused a gossip connection: a broken link to it is lost at once."""
+        """Report the loss of the link at once if the peer's process has ended, since its machine has refused gossip."""
         if self._hub.process(peer_id) is None:
             self._update_link(peer_id)
 
     def update_links(self) -> None:
         """Schedule the changes of links that this transport will notice."""
         for peer_id in self._members:
-            reached = self._hub.link_between(self.peer_id, peer_id)
-            had = self._up.get(peer_id)
-            if reached is had:
+            reachable = self._hub.link_between(self.peer_id, peer_id)
+            linked = self._up.get(peer_id)
+            if reachable is linked:
                 self._retransmit(peer_id)
-            elif self._pending_changes.get(peer_id) != (reached, had):
-                self._pending_changes[peer_id] = (reached, had)
-                vanished = had is not None and self._hub.process(peer_id) is not had
-                up = reached is not None and had is None
+            elif self._pending_changes.get(peer_id) != (reachable, linked):
+                self._pending_changes[peer_id] = (reachable, linked)
+                vanished = linked is not None and self._hub.process(peer_id) is not linked
+                up = reachable is not None and linked is None
                 after = self._hub.conditions.notice_s(self.peer_id, peer_id, up=up, vanished=vanished)
                 self.loop.call_later(after, self._update_link, peer_id)
 
@@ -405,17 +408,17 @@ class MemoryTransport:
         """Report a peer that is up or lost."""
         self._pending_changes.pop(peer_id, None)
         peer = self._members.get(peer_id)
-        had = self._up.get(peer_id)
-        reached = self._hub.link_between(self.peer_id, peer_id)
-        if peer is None or reached is had:
+        linked = self._up.get(peer_id)
+        reachable = self._hub.link_between(self.peer_id, peer_id)
+        if peer is None or reachable is linked:
             return
-        if had is not None:
+        if linked is not None:
             del self._up[peer_id]
             self._inboxes.pop(peer_id, None)
             self._held_up.pop(peer_id, None)
             self.events.on_peer_down(peer_id, f"{peer.name}: the connection broke")
-        if reached is not None:
-            self._up[peer_id] = reached
+        if reachable is not None:
+            self._up[peer_id] = reachable
             self.events.on_peer_up(peer_id)
 
     # Messages
@@ -468,7 +471,7 @@ class MemoryTransport:
         self.transfers.add_upload(peer_id, nbytes, self.loop.time() - seconds, self.loop.time())
 
     def take(self, sender: MemoryTransport, buffers: Sequence[memoryview], transfer_s: float) -> None:
-        """A frame from a peer's process arrived. It is dropped if the link belongs to another process of the peer."""
+        """Parse and deliver a frame that has arrived. Drop it if the link belongs to another process of the peer."""
         peer_id = sender.peer_id
         if self._up.get(peer_id) is not sender:
             self._update_link(peer_id)
@@ -487,7 +490,7 @@ class MemoryTransport:
             self.refusals.count(error.reason, f"{peer_id[:8]}: {error.detail}", peer_id)
 
     def take_gossip(self, peer_id: str, data: bytes) -> None:
-        """A gossip message arrived."""
+        """Deliver a gossip message, unless this process has ended meanwhile."""
         if self._hub.process(self.peer_id) is self:
             self.gossip.take(peer_id, data)
 
@@ -519,6 +522,6 @@ class MemoryTransport:
         self._hub.leave(self)
 
     def vanish(self) -> None:
-        """The owner's process ended abruptly."""
+        """Leave the hub as if the owner's process had ended abruptly."""
         self.gossip.broken_for_all()
         self._hub.leave(self)

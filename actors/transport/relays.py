@@ -1,4 +1,9 @@
-"""What the transport asks of relays, and the answers of a participant that has none. An extension brings relays."""
+"""The interface through which the transport uses relays, with defaults for a participant that has none.
+
+Two members behind routers (NAT) cannot dial each other, so a third machine, a *relay*, forwards their bytes. It is
+another member or a `tessera relay` server. An extension implements that in a subclass of `Relays`, which `TcpTransport`
+takes from a hook. The base class refuses to relay, and can only ask a peer to dial this participant.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +24,17 @@ Accept = Callable[[socket.socket, tuple[str, int]], None]
 
 
 class Adopt(Protocol):
-    """Takes a connection whose other side begins to speak."""
+    """Takes over an open connection as if it had been accepted: its other side speaks first."""
 
     def __call__(self, sock: socket.socket, address: str, path: Path) -> None:
-        """`address`: to which it leads."""
+        """Adopt `sock`, which leads to `address` over `path`."""
 
 
 class GuestSocket(socket.socket):
-    """Names the guest as its peer, not the relay. Guests find their direct paths to each other by these addresses."""
+    """A connection through a relay, whose `getpeername` returns the caller (the *guest*) instead of the relay.
+
+    Guests find their direct paths to each other by these addresses.
+    """
 
     guest: tuple[str, int]
 
@@ -68,7 +76,7 @@ class Relays:
         """Relay at most this much for others. Call it once, before the run has members."""
 
     async def forward(self, sock: socket.socket, source: str) -> None:
-        """Serve and close an accepted connection that asks to be relayed."""
+        """Refuse and close an accepted connection that asks to be relayed. A subclass serves it."""
         self.refusals.count("relay", f"{source} asks for a relay, and this participant is none", source)
         sock.close()
 
@@ -81,7 +89,7 @@ class Relays:
         self.tell(peer.peer_id, DialRequest())
 
     def on_message(self, relay: Peer, message: RelayCall | RelayAnswer | DialRequest) -> None:
-        """A member asks to be dialled. Calls through a relay get no answer."""
+        """Wake the link to a member that asks to be dialled. Ignore calls through a relay."""
         if isinstance(message, DialRequest):
             self.links[relay.peer_id].use()
 

@@ -1,4 +1,8 @@
-"""Opens and accepts streams.
+"""Opens and accepts *streams*: further connections beside a link's bulk connection, which carry its large tensors.
+
+Each stream has its own thread and TCP window, so several fill a fast or distant link better than one connection
+(`streams/`). The streams of one bulk connection are its *bundle*, and a random *token* names the bundle in their
+hellos. `TcpTransport` passes offers, requests and accepted connections to `StreamOpener`.
 
 The side that has accepted a bulk connection offers streams, if both hellos name a version that has them. Only
 the other side can be sure to reach its peer, so it opens the streams of both directions:
@@ -101,7 +105,7 @@ class StreamOpener:
         offer: StreamOffer,
         call: Callable[[], Awaitable[socket.socket]] | None = None,
     ) -> None:
-        """The peer accepts streams for a bulk connection that was dialled here.
+        """Create the bundle for a bulk connection that was dialled here, since the peer accepts streams for it.
 
         call: returns a further connection to the peer, if the bulk connection's address does not lead there.
         """
@@ -112,7 +116,7 @@ class StreamOpener:
             bundle.connect = call
 
     def on_wanted(self, link: PeerLink, wanted: StreamsWanted) -> None:
-        """The peer asks for streams over which it can send."""
+        """Open the streams that the peer asks for, over which it will send."""
         bundle = link.lanes[Lane.BULK].bundle
         if bundle is not None and bundle.token == wanted.token and bundle.count.may_open(self._loop.time()):
             self._open(bundle, wanted.count, sends=False)
@@ -146,6 +150,7 @@ class StreamOpener:
             await asyncio.wait(self._streams | self._dials, timeout=SHUTDOWN_S)
 
     def _take_test(self, sock: ssl.SSLSocket, peer_id: str, hello: LineHello) -> None:
+        """Serve or refuse a connection that only measures the bandwidth."""
         if (refusal := self._line_tests.admit(peer_id, hello)) is not None:
             _write_hello(sock, refusal)
             return
@@ -167,7 +172,7 @@ class StreamOpener:
         self._add(bundle, _answer(sock, hello), sends=sends)
 
     def _has_room(self, bundle: Bundle, *, sends: bool) -> bool:
-        """Whether a bundle may have one more stream in a direction, without a look at the demand."""
+        """Whether the limits allow a bundle one more stream in a direction, whatever the demand."""
         if len(self._streams) + len(self._dials) >= MAX_STREAMS_IN_ALL:
             return False
         leaving = len(bundle.sender.open_streams) - len(bundle.sender) if sends else 0
@@ -203,6 +208,7 @@ class StreamOpener:
             dial.add_done_callback(self._dials.discard)
 
     async def _dial(self, bundle: Bundle, address: str, *, sends: bool) -> None:
+        """Open one stream and add it to the bundle. A failure is logged and counted."""
         peer_id = bundle.connection.peer_id
         with contextlib.ExitStack() as stack:
             try:
@@ -249,7 +255,7 @@ async def _when_ready[Result](sock: ssl.SSLSocket, call: Callable[[], Result]) -
 
 
 def _write_hello(sock: ssl.SSLSocket, hello: StreamHello | LineHello | Refusal | Tunnelled) -> None:
-    """The buffer of a new socket has room for it. Raises OSError."""
+    """Send a hello or its answer without waiting, since a new socket's buffer has room. Raises OSError."""
     sock.sendall(build(LINK_MESSAGES, hello).buffers[0])
 
 
@@ -261,7 +267,7 @@ def _answer(sock: ssl.SSLSocket, hello: StreamHello | LineHello) -> RecordSocket
 
 
 async def _read_hello(sock: ssl.SSLSocket) -> StreamHello | LineHello:
-    """Read no byte beyond the hello. Raises OSError or WireError."""
+    """Read a stream's hello, and no byte beyond it. Raises OSError or WireError."""
     prefix = read_prefix(await _read_exactly(sock, PREFIX.size))
     if prefix.header > MAX_HELLO_BYTES:
         raise WireError("oversized-header", f"a header of {prefix.header} bytes, at most {MAX_HELLO_BYTES}")

@@ -1,9 +1,13 @@
 """The transport over TCP and TLS 1.3.
 
-Two members have two connections, one for each lane. The member with the smaller id dials both; the other one only if
-that does not succeed. This module accepts or
-refuses each connection (identity, version, run, membership) and passes it to the link of its peer. A fast bulk
-lane gets parallel streams beside its connection; see `streams`.
+`TcpTransport` wires the parts of this package together, and routes the calls between its *owner* (the participant), the
+links and their connections. The *link* to a member has two *lanes*, each with one connection: control messages, and
+*bulk* for tensors. The member with the smaller id dials both; the other one only if that does not succeed.
+
+Each connection begins with a *hello* from both sides. This module accepts or refuses it (identity, version, run,
+membership) and passes the connection to the link of its peer. A fast bulk lane gets parallel *streams* beside its
+connection; see `streams`. *Asides* are short messages for the transport itself, and a *shaper* limits or delays what is
+sent.
 """
 
 from __future__ import annotations
@@ -207,7 +211,7 @@ class TcpTransport:
         connection.block(outgoing=blocked, incoming=blocked and self._blocks_incoming)
 
     def on_dial_refused(self, peer_id: str, address: str) -> None:
-        """The machine of a member refused a gossip connection to this address."""
+        """Tell a member's link that its address has refused a gossip connection, so that a broken link is lost now."""
         link = self._links.get(peer_id)
         if link is not None and not self._closing and link.peer.address == address:
             link.on_dial_refused()
@@ -320,7 +324,7 @@ class TcpTransport:
         self._notifications.message(link.peer, message, tensors)
 
     def on_aside(self, link: PeerLink, message: Aside | Envelope) -> None:
-        """A message arrived for another part of the transport."""
+        """Pass a message of the transport itself to the part that handles it, or an envelope to the router."""
         if isinstance(message, Envelope):
             self.asides.on_envelope(link.peer.peer_id, message)
         elif not link.closed:
@@ -358,11 +362,11 @@ class TcpTransport:
         return self._usages.of(peer_id)
 
     def on_connected(self, connection: Connection) -> None:
-        """The TLS handshake succeeded."""
+        """Register a connection whose TLS handshake has succeeded."""
         self._connections.add(connection)
 
     def upgrade(self, transport: asyncio.Transport) -> None:
-        """A peer opened a connection for gossip."""
+        """Hand a connection that a peer has opened for gossip over to the gossip links."""
         if self._gossip is None or self._closing:
             transport.abort()
             return
@@ -375,9 +379,9 @@ class TcpTransport:
         if connection.peer_id in self._blocked:
             connection.abort("blocked by fault injection")
             return
-        entry = self._connections.place_of(connection)
-        dialled = entry[1] if entry is not None else None
-        refusal = check_hello(self._hello, hello, connection.peer_id, self._peer_id, self._table.members, dialled)
+        entry = self._connections.place_of(connection)  # None unless the connection was dialled here
+        dialled_lane = entry[1] if entry is not None else None
+        refusal = check_hello(self._hello, hello, connection.peer_id, self._peer_id, self._table.members, dialled_lane)
         link = self._links.get(connection.peer_id)
         if refusal is None and (link is None or self._closing):
             refusal = Refusal(NOT_READY, "the transport is closing")
@@ -402,6 +406,7 @@ class TcpTransport:
         connection.accept(hello, self._max_payload)
         if entry is None and self._may_have_streams(connection):
             self._streams.offer(link, connection)
+        # The link's old connection was silent or is being replaced, so the gossip connection may be dead too.
         if self._gossip is not None and (link.is_silent or link.lanes[hello.lane].connection is not None):
             self._gossip.drop_silent(connection.peer_id)
         link.attach(connection)
@@ -409,6 +414,7 @@ class TcpTransport:
             self._dialer.seek_direct_path(link, hello.lane, connection)
 
     def _may_have_streams(self, connection: Connection) -> bool:
+        """Whether a connection may get parallel streams: a bulk one, not shaped, and direct or via `tessera relay`."""
         hello = connection.hello
         if hello is None or hello.lane is not Lane.BULK:
             return False
@@ -420,29 +426,30 @@ class TcpTransport:
         return self.profile.max_streams > 0
 
     def _on_offer(self, link: PeerLink, connection: Connection, offer: StreamOffer) -> None:
+        """Accept the peer's offer of streams for a connection that was dialled here, unless a participant relays it."""
         if not (connection.is_dialled and self._may_have_streams(connection)):
             return
         relay = connection.called_through
         if relay is None:
             self._streams.on_offer(link, connection, offer)
-        elif not relay.peer_id:  # a participant's places and uplink are too scarce for streams
+        elif not relay.peer_id:  # a `tessera relay`; a participant has too few connections and too little uplink
             ipv6 = ":" in (connection.remote_address or ("",))[0]
             call = partial(self.relayed.connect_stream, relay, link.peer, connection.path, ipv6=ipv6)
             self._streams.on_offer(link, connection, offer, call)
 
     def on_refusal(self, connection: Connection, refusal: Refusal) -> None:
-        """The peer refuses this participant."""
+        """Close a connection that the peer refuses, and count that unless the peer is merely not ready."""
         if refusal.reason != NOT_READY:
             detail = f"{connection.peer_id[:8]}: {refusal.reason}: {refusal.detail}"
             self._refusals.count("refused-by-peer", detail, connection.peer_id)
         connection.close(f"refused by the peer: {refusal.reason}")
 
     def admit(self, connection: Connection, message: object, specs: tuple[TensorSpec, ...]) -> str | None:
-        """Ask the owner."""
+        """Ask the owner whether it expects these tensors. Return why not, or None."""
         return self._notifications.admit(connection.peer_id, message, specs)
 
     def on_frame(self, connection: Connection, message: object, tensors: tuple[Array, ...]) -> None:
-        """A message arrived."""
+        """Pass a received message to its link, or to the stream opener if it is about streams."""
         link = self._connections.link_of(connection)
         if link is None:
             return
@@ -454,14 +461,14 @@ class TcpTransport:
             link.on_message(connection, message, tensors)
 
     def on_skipped(self, connection: Connection, message: object, reason: str) -> None:
-        """A message whose tensors were refused; the link continues."""
+        """Count a message whose tensors were refused as received, so that the link continues after it."""
         detail = f"{type(message).__name__} from {connection.peer_id[:8]}: {reason}"
         self._refusals.count("not-admitted", detail, connection.peer_id)
         if (link := self._connections.link_of(connection)) is not None:
             link.count_received(connection, 0)
 
     def on_malformed(self, connection: Connection, error: WireError) -> None:
-        """Bytes that are not a frame. The connection closes, and the peer does not send them again."""
+        """Count bytes that are not a frame. The connection closes, and the peer must not send them again."""
         self._refusals.count(error.reason, f"{connection.peer_id[:8]}: {error.detail}", connection.peer_id)
         if (link := self._connections.link_of(connection)) is not None:
             if error.reason == "bad-ack":
@@ -470,18 +477,18 @@ class TcpTransport:
                 link.count_received(connection, 0)
 
     def on_bytes(self, connection: Connection, nbytes: int) -> None:
-        """The peer sent bytes."""
+        """Tell the link that its peer has sent bytes."""
         if (link := self._connections.link_of(connection)) is not None:
             link.on_bytes(connection, nbytes)
 
     def on_writable(self, connection: Connection) -> None:
-        """The socket takes bytes again."""
+        """Resume writing on a lane whose socket takes bytes again."""
         if (entry := self._connections.place_of(connection)) is not None:
             link, lane = entry
             link.lanes[lane].pump()
 
     def on_closed(self, connection: Connection, reason: str) -> None:
-        """A connection closed."""
+        """Forget a closed connection, and tell its link."""
         link = self._connections.link_of(connection)
         self._connections.remove(connection)
         if link is not None:

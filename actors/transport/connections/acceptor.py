@@ -1,5 +1,9 @@
 """Accepts connections: each waits for its first byte, and then does a TLS handshake.
 
+`TcpTransport` gives its listening sockets to one `Acceptor`. The first byte tells an ordinary TLS connection from a
+parallel stream of a link, and from a request to be relayed. A *source* is a client's IP address. `FairRate` limits how
+often each source may begin something, and `FairPlaces` how many unauthenticated connections are open.
+
 The accept loop does not use asyncio's servers, because they hide failed handshakes, which have to be counted.
 
 Anybody can connect. A silent connection costs a socket, and a TLS handshake about a millisecond of the processor. Both
@@ -30,7 +34,7 @@ HANDSHAKES_PER_S = 128.0
 """TLS handshakes per second, shared by all unknown source addresses; about a tenth of a core. With more, a flood takes
 time from training; with less, a large mesh on one machine takes longer to form."""
 CONNECTS_PER_S = 512.0
-"""The same for connections that wait for their first byte. Others are closed at once, which costs a tenth."""
+"""New connections per second, shared in the same way. Further ones are closed at once, which costs a tenth."""
 MIN_BURST = 4.0
 """What each source may begin at once: two lanes, gossip, and one again."""
 _ACTIVE_S = 2.0
@@ -65,13 +69,13 @@ def source_of(host: str) -> str:
 
 
 class MemberSources:
-    """Source addresses from which certified participants have connected, the latest ones."""
+    """The latest source addresses from which certified participants have connected."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[str, None] = OrderedDict()
 
     def add(self, source: str) -> None:
-        """A certified participant has connected from there."""
+        """Note that a certified participant has connected from this source."""
         self._sources[source] = None
         self._sources.move_to_end(source)
         if len(self._sources) > _MAX_MEMBER_SOURCES:
@@ -88,7 +92,7 @@ class _Allowance:
 
 
 class FairRate:
-    """Decides whether a source may begin something now.
+    """A token bucket for each source, which refills at an equal share of a common rate.
 
     Args:
         per_s: how often all sources together may begin it per second.
@@ -102,13 +106,14 @@ class FairRate:
         """The source that was active longest ago comes first."""
 
     def take(self, source: str, now: float) -> bool:
-        """Count a beginning at `now` (seconds); return whether it is allowed."""
+        """Take one token of a source at `now` (seconds), and return whether it had one."""
         while self._active and now - next(iter(self._active.values())).at > _ACTIVE_S:
             self._active.popitem(last=False)
-        share = self._per_s / (1 if source in self._members else max(1, len(self._active)))
-        most = max(MIN_BURST, share)
-        allowance = self._active.setdefault(source, _Allowance(most, now))
-        allowance.left = min(most, allowance.left + share * (now - allowance.at))
+        sharers = 1 if source in self._members else max(1, len(self._active))
+        share = self._per_s / sharers
+        burst = max(MIN_BURST, share)
+        allowance = self._active.setdefault(source, _Allowance(burst, now))
+        allowance.left = min(burst, allowance.left + share * (now - allowance.at))
         allowance.at = now
         self._active.move_to_end(source)
         if allowance.left < 1:
@@ -143,9 +148,10 @@ class FairPlaces[Entry: Hashable]:
         self._counts[source] += 1
         if len(self._entries) <= self.limit:
             return None
-        claims = {one: count for one, count in self._counts.items() if not self._protected(one, count)} or self._counts
-        most = max(claims.values())
-        loser = next(one for one, source in self._entries.items() if claims.get(source) == most)
+        unprotected = {origin: count for origin, count in self._counts.items() if not self._protected(origin, count)}
+        counts = unprotected or self._counts
+        most = max(counts.values())
+        loser = next(other for other, origin in self._entries.items() if counts.get(origin) == most)
         self.remove(loser)
         return loser
 
@@ -291,7 +297,7 @@ class Acceptor:
             self._end(loser)
 
     def _on_bytes(self, incoming: _Incoming) -> None:
-        """Begin the TLS handshake, if this is one and its source may."""
+        """Peek at the first byte, and begin the handshake or the relaying, if the source is within its rate."""
         try:
             first = incoming.sock.recv(1, socket.MSG_PEEK)
         except BlockingIOError, InterruptedError:
@@ -363,9 +369,8 @@ class Acceptor:
             detail = f"{incoming.address}: {type(error).__name__}: {error}"
             self._refusals.count("tls-handshake", detail, incoming.source)
         else:
-            if (
-                incoming.is_from_listener or incoming.is_tunnelled
-            ):  # the sources of others are those of single connections
+            # An adopted connection's source is its own host and port, which is not worth remembering.
+            if incoming.is_from_listener or incoming.is_tunnelled:
                 self._members.add(incoming.source)
 
     def _new_protocol(self, incoming: _Incoming) -> asyncio.BufferedProtocol:

@@ -1,5 +1,9 @@
 """One TLS connection: it parses received frames, and writes the bytes that its lane provides.
 
+The *owner* is `TcpTransport`. A link to a peer has two *lanes*, control and bulk (tensors), each with one such
+connection. The `Intake` pauses reading when the peer costs too much memory or work. A *shaper*, if there is one, limits
+the rates or emulates a slow network.
+
 A connection starts with a hello from each side. When the owner has accepted the hello (`accept`), the connection
 belongs to a lane of its peer's link. Messages wait until both lanes of the link are connected (`go_live`). Tensors are
 refused or admitted before memory is allocated for them (`admit`). The payloads of a bulk connection may arrive over
@@ -93,11 +97,11 @@ class Connection(asyncio.BufferedProtocol):
         self.is_from_listener = False
         """The peer has dialled this participant's own port, and no relay or tunnel is in between."""
         self.is_dialled = False
-        """This participant has made it, and has spoken first."""
+        """Whether this participant has dialled the connection, and so has spoken first."""
         self.is_tunnelled = False
         """It was dialled at the port of a `tessera relay`. Its path is `RELAYED`."""
         self.called_through: Peer | None = None
-        """The relay through which this participant has called the peer for it, also if it was then punched."""
+        """The relay through which this participant has called the peer, even if it then punched a direct path."""
         self.peer_id = ""
         """The peer's identity, verified by TLS."""
         self.hello: Hello | None = None
@@ -124,7 +128,9 @@ class Connection(asyncio.BufferedProtocol):
         self._parser = FrameParser(registry, self._weak_self, max_payload=0)
         self._parser.max_header = HELLO_BYTES
         self._early_frames: list[tuple[object, tuple[Array, ...], str]] = []
+        """(message, tensors, reason for skipping) of the frames that arrived before `go_live`."""
         self._pauses: set[str] = set()
+        """The reasons for which the connection is not read at the moment."""
         self._intake: Intake | None = None
         """Limits what the peer costs, once its identity is known."""
         self._timer: asyncio.TimerHandle | None = None
@@ -169,7 +175,7 @@ class Connection(asyncio.BufferedProtocol):
         self._parser.on_striped = self._on_striped
 
     def on_streamed(self, nbytes: int) -> None:
-        """This many bytes of tensors have passed the streams, in either direction."""
+        """Credit the peer's account with bytes of tensors that have passed the streams, in either direction."""
         self._owner.usage_of(self.peer_id).on_streamed(nbytes)
 
     def block(self, *, outgoing: bool, incoming: bool) -> None:
@@ -241,7 +247,7 @@ class Connection(asyncio.BufferedProtocol):
     # Called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The TLS handshake succeeded."""
+        """Read the peer's identity after the TLS handshake, and wait for its hello. Hand gossip over to the owner."""
         assert isinstance(transport, asyncio.Transport)
         if transport.get_extra_info("ssl_object").selected_alpn_protocol() == GOSSIP:
             self._owner.upgrade(transport)
@@ -266,29 +272,29 @@ class Connection(asyncio.BufferedProtocol):
         return self._parser.feed_buffer(self._read_limit)
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes were read into the buffer."""
+        """Parse the bytes that were read into the buffer."""
         self._owner.on_bytes(self, nbytes)
         self._parse(nbytes)
         if self._shaper is not None and self.hello is not None:
             self._shaper.received(self, nbytes)
 
     def pause_writing(self) -> None:
-        """The socket takes no more bytes."""
+        """Note that the socket takes no more bytes."""
         self._full = True
 
     def resume_writing(self) -> None:
-        """The socket takes bytes again."""
+        """Tell the owner that the socket takes bytes again."""
         self._full = False
         if not self._writes_blocked:
             self._owner.on_writable(self)
 
     def eof_received(self) -> bool | None:
-        """The peer closed the connection."""
+        """Note that the peer has closed its side, and let asyncio close the connection."""
         self._reason = self._reason or "the peer closed the connection"
         return None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection closed."""
+        """Release what the closed connection holds, and tell the owner."""
         self._stop_timer()
         self._stop_receiving()
         if self._intake is not None:
@@ -316,7 +322,7 @@ class Connection(asyncio.BufferedProtocol):
         return self._intake.refusal(message) or self._owner.admit(self, message, specs)
 
     def on_frame(self, message: object, tensors: tuple[Array, ...]) -> None:
-        """A complete frame arrived."""
+        """Handle a complete frame: a step of the handshake, or a message, which is delivered after all earlier ones."""
         if isinstance(message, Refusal):
             self._owner.on_refusal(self, message)
         elif isinstance(message, Tunnelled):
@@ -336,7 +342,7 @@ class Connection(asyncio.BufferedProtocol):
             self._deliver(message, tensors, "")
 
     def on_skipped(self, message: object, reason: str) -> None:
-        """A frame arrived whose tensors were dropped."""
+        """Report a frame whose tensors were dropped, after all earlier messages."""
         if self.has_undelivered:
             self._arrivals.add(Arrival(message, reason))
         else:
@@ -355,12 +361,12 @@ class Connection(asyncio.BufferedProtocol):
     # Called by the streams
 
     def on_pieces(self, nbytes: int) -> None:
-        """Bytes of payloads have arrived."""
+        """Count bytes that have arrived over the streams, and deliver the messages that are now complete."""
         self._owner.on_bytes(self, nbytes)
         self._deliver_arrivals()
 
     def on_bad_stream(self, error: WireError) -> None:
-        """A stream has carried something impossible."""
+        """Abort the connection, because one of its streams has carried invalid data."""
         self._malformed(error)
 
     # Called by the shaper
@@ -389,7 +395,10 @@ class Connection(asyncio.BufferedProtocol):
         """Stop reading for a reason, or end that. The connection is read while there is no reason."""
         before = bool(self._pauses)
         was_reason = why in self._pauses
-        (self._pauses.add if paused else self._pauses.discard)(why)
+        if paused:
+            self._pauses.add(why)
+        else:
+            self._pauses.discard(why)
         if was_reason and not paused and (self.has_undelivered or self._parser.is_held):
             asyncio.get_running_loop().call_soon(self._continue)
         if self._transport is None or self._transport.is_closing() or before == bool(self._pauses):
@@ -418,13 +427,14 @@ class Connection(asyncio.BufferedProtocol):
             self.pause("arrivals", True)
 
     def _continue(self) -> None:
-        """A pause has ended. Nothing more may arrive, so what waits here has to go on by itself."""
+        """Deliver and parse what waited during a pause, since no further bytes may arrive to trigger that."""
         self._deliver_arrivals()
         if self._parser.is_held and not self._pauses and self._receiver is not None:
             self._parse(0)
 
     def _deliver_arrivals(self) -> None:
-        # While the connection is replaced, its successor's hello has said how many messages were delivered.
+        # Only backpressure lets delivery go on. While the connection is being replaced, for example, its successor's
+        # hello has already said how many messages were delivered.
         while self._pauses <= _BACKPRESSURE and (arrival := self._arrivals.take()) is not None:
             tensors = arrival.tensors
             if arrival.payload is not None and arrival.payload.target is not None:

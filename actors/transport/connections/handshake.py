@@ -1,4 +1,9 @@
-"""Checks the hello of a peer, without side effects."""
+"""Checks the hello of a peer, without side effects.
+
+A *hello* is the first message of each side after the TLS handshake. TLS has shown that the peer was invited; these
+checks add that it speaks the same protocol, belongs to this run and is a member now. Data connections call
+`check_hello`. Gossip, which newcomers need in order to join, calls only `check_compatible`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,8 @@ from actors.transport.wire.values import Peer
 
 NOT_A_MEMBER = "was invited to this run, but is not a member now: it has not joined yet, has left, or counts as dead"
 NOT_READY = "not-ready"
-"""This participant does not know its members yet. The peer dials again, and no refusal is counted."""
+"""The reason for a temporary refusal, as while the members are not known yet. The peer dials again, and no refusal is
+counted."""
 
 
 def needed_version(ours: Hello, theirs: Hello) -> str:

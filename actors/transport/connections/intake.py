@@ -1,4 +1,7 @@
-"""Decides which messages of a connection are taken, and when the connection is read.
+"""Limits the memory and work that a peer can cause, by pausing its connection or refusing its messages.
+
+Each `Connection` has one `Intake`, and calls it for every message. The amounts are kept in the peer's *account*
+(`peer_usage.py`), and *work* is counted in messages.
 
 While a peer's earlier tensors take too much memory, it is not read, so the next ones wait at the sender. A peer that
 sends too many messages is read more slowly. Control messages cannot wait, because decisions free memory: they
@@ -60,7 +63,7 @@ class Intake:
         self._requested = False
         """This participant has asked for the message under way, so it does not wait for room."""
         self._waits = self._refuses = False
-        """What happens while there is no room for tensors."""
+        """Without room for tensors, the connection first `_waits`, and after `MAX_FULL_S` it `_refuses` them."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def refusal(self, message: object) -> str | None:
@@ -75,7 +78,7 @@ class Intake:
         return None
 
     def allocate(self, nbytes: int) -> Array:
-        """Return an array for tensors."""
+        """Return an array for a message's tensors, and charge it to the peer unless this participant asked for it."""
         payload = self._new_activation(nbytes) if self._is_activation else new_payload(nbytes)
         if not self._requested:
             self._usage.kept[Lane.BULK].add(payload, nbytes)
@@ -111,14 +114,14 @@ class Intake:
             self._after(MAX_FULL_S, "memory", self._refuse)
 
     def close(self) -> None:
-        """The connection is closed."""
+        """Cancel the timers and the wait for room, because the connection is closed."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
         self._usage.kept[Lane.BULK].forget(self._on_room)
 
     def _refuse(self) -> None:
-        """There was no room for too long."""
+        """Read again but refuse tensors, because there was no room for too long."""
         self._refuses = True
         self._reader.pause("memory", False)
 

@@ -3,6 +3,8 @@
 Many routers do not forward a connection from their own network to their outside address (they have no NAT loopback).
 Two participants behind such a router reach each other only at their addresses inside its network. Those are never
 gossiped, because in any other home the same numbers belong to other machines.
+
+`Dialer` and the gossip links ask `KnownAddresses` which address of a peer to dial `first`, and for `fallbacks`.
 """
 
 from __future__ import annotations
@@ -37,5 +39,5 @@ class KnownAddresses:
     def fallbacks(self, address: str, peer_id: str = "") -> list[str]:
         """Return a peer's other addresses, the newest first. Without an id, the peer known at `address` is meant."""
         peer_id = peer_id or self._peer_at.get(address, "")
-        others = [one for one, peer in reversed(self._peer_at.items()) if peer == peer_id and one != address]
+        others = [known for known, peer in reversed(self._peer_at.items()) if peer == peer_id and known != address]
         return others[:MAX_FALLBACKS]

@@ -1,5 +1,9 @@
 """Messages between two transports, below those of the run.
 
+A link's two *lanes*, control and bulk, each have a connection that begins with a `Hello`. Pings and acknowledgements
+keep the link alive and free the sender's queue. The other messages arrange *relays*, which forward for peers behind
+routers, and *streams*, which are parallel connections for large tensors.
+
 Hello and Refusal never change their fields, so that two incompatible versions can report their versions.
 """
 
@@ -40,7 +44,7 @@ class Refusal:
 
 @dataclass(frozen=True)
 class Tunnelled:
-    """Goes before the hello of a side that was dialled at the port of a `tessera relay`. The dialler cannot tell."""
+    """Tells the dialler that it came through a `tessera relay`, which it cannot see itself. Precedes the hello."""
 
 
 @dataclass(frozen=True)
@@ -172,7 +176,7 @@ class StreamHello:
 
 @dataclass(frozen=True)
 class LineHello:
-    """Takes the place of a `StreamHello` on a connection that only measures the line."""
+    """Replaces the `StreamHello` on a connection that only measures the bandwidth."""
 
     run_id: str
     token: str

@@ -1,5 +1,8 @@
 """What each peer costs this process: memory for its messages, and work to handle them.
 
+A peer that floods must not starve the others. Its connections charge each message to the peer's *account*, a
+`PeerUsage`, and stop reading while that is over a limit.
+
 Memory. A received message counts from its arrival until nothing refers to it any more. So one account covers all places
 in which it may wait: the connection, the queues of the protocol, the jobs of the shards.
 
@@ -89,7 +92,7 @@ class KeptBytes:
         self._waiting.add(call)
 
     def forget(self, call: Callable[[], None]) -> None:
-        """Do not call it any more."""
+        """Cancel a `call_when_free`."""
         self._waiting.discard(call)
 
     def _wake(self) -> None:
@@ -101,7 +104,7 @@ class KeptBytes:
 
 
 class WorkRate:
-    """Work that was done for a peer, beyond what it may cost over long times."""
+    """A leaky bucket of the work done for a peer. It drains at `WORK_PER_S`, and holds `WORK_AT_ONCE`."""
 
     def __init__(self) -> None:
         self._excess = self._at = 0.0
@@ -141,7 +144,7 @@ class PeerUsage:
         return pause
 
     def on_streamed(self, nbytes: int) -> None:
-        """Tensors have passed the streams, to or from this peer, and were not refused."""
+        """Forgive some work for accepted tensors that have passed the parallel streams, to or from this peer."""
         self._work.forgive(nbytes / BYTES_PER_WORK)
 
 

@@ -1,4 +1,8 @@
-"""Network profiles: all timing of links."""
+"""Network profiles: all timing of links.
+
+A *link* is the pair of encrypted connections between two participants. A profile says how often links are pinged, when
+a peer counts as lost, and how many connections stay open. There is one for each kind of network.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +53,11 @@ class LinkProfile:
     """Peers with a connection, gossip's included. Near this number, the links that were used longest ago close."""
 
     min_streams: int = 0
-    """Parallel streams that each direction of a link without a relay has without a need."""
+    """The parallel streams (further connections for tensors) that each direction of a link without a relay keeps even
+    when it does not need them."""
 
     max_streams: int = MAX_STREAMS
-    """The most that it takes or accepts. With 0, all tensors pass one connection and the event loop."""
+    """The most streams that a link opens or accepts. With 0, all tensors pass one connection and the event loop."""
 
 
 _LAN = LinkProfile(

@@ -1,5 +1,8 @@
 """HTTP and SOCKS5 proxies: which ones an address is dialled through, and the connection through one.
 
+Some networks let connections out only through a proxy. `sockets.connect` asks `ways_to` for the *ways* to an address
+(directly, or through which proxies), and calls `Proxy.connect` for each proxy that it tries.
+
 `mesh.proxy` names the only way out. `HTTPS_PROXY` and `ALL_PROXY` are often meant for the web alone, so their proxies
 are only further ways, beside the direct one. Neither applies to loopback, or to what `NO_PROXY` names.
 """
@@ -42,7 +45,7 @@ class RefusedError(PeerNotReachedError, ConnectionRefusedError):
 
 
 class ProxiedSocket(socket.socket):
-    """Names the destination as its peer, and not the proxy. A link dials its further streams by that name."""
+    """A socket whose `getpeername` is the destination, not the proxy. A link dials its streams by that name."""
 
     destination: tuple[str, int] | None = None
     proxy: Proxy | None = None
@@ -95,7 +98,7 @@ class Proxy(ProxyUrl):
             raise ProxyError(f"the proxy {self} cannot be reached: {why}") from None
 
     def _refusal(self, code: int, address: str) -> ProxyError:
-        """The proxy's own words are not passed on, since they might repeat the password."""
+        """Return the error for a proxy's code. The proxy's own words are left out: they might repeat the password."""
         if code in (401, 407):
             wrong = "does not accept the user and password" if self.user else "asks for a user and a password"
             return ProxyError(f"the proxy {self} {wrong}")
@@ -122,12 +125,12 @@ def use_proxy(setting: str) -> None:
 
 
 def variable(name: str) -> str:
-    """Return the value of a variable, whose name counts in lower case first."""
+    """Return the value of an environment variable, trying its name in lower case first."""
     return os.environ.get(name.lower()) or os.environ.get(name, "")
 
 
 def own_ways() -> Ways:
-    """Return the ways to an address that is not exempt. A variable that cannot be read does not count."""
+    """Return the ways to an address that `NO_PROXY` does not exempt. A variable with an invalid URL is ignored."""
     named: list[Proxy] = []
     for url in filter(None, map(variable, VARIABLES)):
         with contextlib.suppress(ValueError):
@@ -137,15 +140,17 @@ def own_ways() -> Ways:
     if not _setting:
         return Ways(tuple(dict.fromkeys(named)))
     chosen = Proxy.parse(_setting)
+    # The setting may not contain a password, so take it from a variable that names the same proxy.
     with_password = (proxy for proxy in named if proxy.user and replace(proxy, user="", password="") == chosen)
     return Ways((next(with_password, chosen),), is_direct=False)
 
 
 def ways_to(host: str, port: int) -> Ways:
     """Return the ways to a host."""
-    if is_loopback(host) or any(
-        _is_named(host, port, entry) for entry in variable("NO_PROXY").replace(",", " ").split()
-    ):
+    if is_loopback(host):
+        return Ways()
+    exempt = variable("NO_PROXY").replace(",", " ").split()
+    if any(_is_named(host, port, entry) for entry in exempt):
         return Ways()
     return own_ways()
 

@@ -57,10 +57,10 @@ async def _read_status(sock: socket.socket) -> int:
     head = await _read(sock, len("HTTP/"))
     while head.startswith(b"HTTP/") and not head.endswith((b"\n\r\n", b"\n\n")) and len(head) < _MAX_HEAD_BYTES:
         head += await _read(sock, 1)
-    found = _STATUS_LINE.match(head)
-    if found is None or len(head) >= _MAX_HEAD_BYTES:
+    match = _STATUS_LINE.match(head)
+    if match is None or len(head) >= _MAX_HEAD_BYTES:
         raise ConnectionError("the answer is not that of an HTTP proxy")
-    return int(found[1])
+    return int(match[1])
 
 
 async def ask_by_socks(sock: socket.socket, host: str, port: int, user: bytes, password: bytes) -> None:
@@ -98,6 +98,7 @@ def _socks_host(host: str) -> bytes:
 
 
 def _counted(text: bytes) -> bytes:
+    """Return the bytes with their length in front, as SOCKS5 encodes strings."""
     return bytes([len(text)]) + text
 
 

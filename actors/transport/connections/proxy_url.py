@@ -1,4 +1,7 @@
-"""How a proxy is written, in `mesh.proxy` and in the environment's variables."""
+"""Parses and checks the URL of a proxy, as `mesh.proxy`, `HTTPS_PROXY` or `ALL_PROXY` give it.
+
+`proxy.py` makes the connections. No error message here repeats the URL, which may contain a password.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ from urllib.parse import unquote, urlsplit
 from actors.transport.connections.address import join_address, parse_host
 
 NO_PROXY = "none"
-"""The value of `mesh.proxy` with which the variables do not count."""
+"""The value of `mesh.proxy` that also turns off the proxies of the environment variables."""
 _WORDS_FOR_NONE = (NO_PROXY, "off", "no", "false", "null", "direct", "disabled", "0")
 _WORDS_FOR_SOME = ("on", "yes", "true", "auto", "default", "system", "env", "http", "https", "socks", "socks5")
-"""What people write for a setting, and what would otherwise pass as the name of a host."""
+"""Words that people write for a setting. `parse` refuses them, since they would otherwise pass as host names."""
 _DEFAULT_PORTS = {"http": 80, "socks5": 1080}
 
 
@@ -29,7 +32,7 @@ class ProxyUrl:
 
     @classmethod
     def parse(cls, url: str) -> Self:
-        """Return the proxy of a URL, which is one of HTTP if it has no scheme. Raises ValueError, without the URL."""
+        """Parse a URL, which means an HTTP proxy if it has no scheme. Raises ValueError, without the URL."""
         is_word = url.strip().lower() in (*_WORDS_FOR_NONE, *_WORDS_FOR_SOME)
         with contextlib.suppress(ValueError):
             parts = urlsplit(url.strip() if "://" in url else f"http://{url.strip()}")

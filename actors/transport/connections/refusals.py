@@ -1,4 +1,8 @@
-"""Refusals: each is counted and reported, and the log gets at most one line per reason every few seconds."""
+"""Refusals: each is counted and reported, and the log gets at most one line per reason every few seconds.
+
+A *refusal* is any connection, frame or message that the transport rejects, such as a failed handshake. A stranger can
+cause any number of them, so all parts of the transport report them here instead of logging them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Sockets: options, listening and dialling."""
+"""Opens, configures and inspects the TCP sockets of the transport.
+
+`connect` reaches a peer by whichever *way* answers first: directly, at any of its addresses, or through a proxy
+(`proxy.py`). `secure` adds TLS, and `dial` does both. The `_blocking` variants serve callers without an event loop. The
+readers of Linux's `tcp_info` give the links a connection's round trip, rate and loss.
+"""
 
 from __future__ import annotations
 
@@ -148,6 +153,7 @@ def dial_blocking(context: ssl.SSLContext, host: str, port: int, timeout_s: floa
 async def _connect(
     addresses: Sequence[str], buffer: int | None, errors: list[OSError], *, shared: bool
 ) -> socket.socket:
+    """Race the direct way against the proxies, and remember a proxy that wins. Failures are added to `errors`."""
     direct: list[str] = []
     attempts: list[_Attempt] = []
     for address in addresses:
@@ -200,7 +206,7 @@ class _RefusedDirectlyError(ProxyError, ConnectionRefusedError):
 
 
 def _warn_of_proxy(errors: Sequence[OSError]) -> None:
-    """Log each fault of a proxy once. That a peer is away is none."""
+    """Log each fault of a proxy once. A peer that is away is not the proxy's fault."""
     for error in errors:
         is_fault = isinstance(error, ProxyError) and not isinstance(error, PeerNotReachedError)
         if is_fault and str(error) not in _warned and len(_warned) < _MAX_REMEMBERED:
@@ -222,14 +228,14 @@ async def _connect_through(proxy: Proxy, address: str, buffer: int | None, *, sh
 
 async def _connect_directly(addresses: Sequence[str], buffer: int | None, *, shared: bool) -> socket.socket:
     infos: list[AddrInfoType] = []
-    unknown: list[OSError] = []
-    for one in addresses:
+    lookup_errors: list[OSError] = []
+    for address in addresses:
         try:
-            infos += await asyncio.get_running_loop().getaddrinfo(*split_address(one), type=socket.SOCK_STREAM)
+            infos += await asyncio.get_running_loop().getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
         except socket.gaierror as error:
-            unknown.append(error)
+            lookup_errors.append(error)
     if not infos:
-        raise unknown[0]
+        raise lookup_errors[0]
     factory = partial(_new_socket, buffer=buffer, shared=shared)
     delay = HEAD_START_S if len(infos) > 1 else None
     return await start_connection(infos, happy_eyeballs_delay=delay, socket_factory=factory)
@@ -268,7 +274,7 @@ def source_address(host: str) -> str | None:
     """Return the address from which this machine reaches a host; None without a route. Nothing is sent to the host."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((host, 9))
+        probe.connect((host, 9))  # any port will do: connecting a UDP socket only chooses the route
         return str(probe.getsockname()[0])
     return None
 
@@ -283,8 +289,10 @@ def lan_host() -> str | None:
     if routed := source_address(_ANYWHERE["IPv4"]):
         return routed
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    addresses = (one for name, found in psutil.net_if_addrs().items() if name in up for one in found)
-    hosts = (one.address for one in addresses if one.family == socket.AF_INET)
+    addresses = (
+        address for name, of_interface in psutil.net_if_addrs().items() if name in up for address in of_interface
+    )
+    hosts = (address.address for address in addresses if address.family == socket.AF_INET)
     return next((host for host in hosts if not is_loopback(host)), None)
 
 
@@ -367,9 +375,9 @@ def loss_of(sock: socket.socket | None) -> float | None:
     """Return the share of packets that were sent again; None if the system does not say it."""
     if (info := _tcp_info(sock, _SEGMENTS_AT + 4)) is None:
         return None
-    (again,) = struct.unpack_from("I", info, _REPEATED_AT)
+    (retransmitted,) = struct.unpack_from("I", info, _REPEATED_AT)
     (sent,) = struct.unpack_from("I", info, _SEGMENTS_AT)
-    return float(again / sent) if sent else None
+    return float(retransmitted / sent) if sent else None
 
 
 def open_window(sock: socket.socket | None, nbytes: int) -> None:

@@ -1,6 +1,10 @@
 """Emulates one participant's home connection with the arithmetic of `shaping` and timers of the event loop.
 
 All connections of the participant share one uplink and one downlink. TLS handshakes and hellos are not shaped.
+
+The transport has a `Shaper` if its rates are limited or a delay is emulated. Connections then no longer write by
+themselves: the shaper pulls *pieces* of bytes at the uplink's rate, holds each for the delay, and then has it written.
+It limits the downlink by pausing reads.
 """
 
 from __future__ import annotations
@@ -51,16 +55,16 @@ class Shaper:
         return self._down.chunk
 
     def ready(self, connection: ShapedConnection) -> None:
-        """A connection has bytes to send, or its socket takes bytes again."""
+        """Schedule a connection that has bytes to send, or whose socket takes bytes again."""
         self._up.offer(connection)
         self._wake("up", self._up.due_at or 0.0)
 
     def charge(self, nbytes: int) -> None:
-        """Bytes have used the uplink outside these connections."""
+        """Count bytes that have used the uplink outside these connections."""
         self._up.charge(self._loop.time(), nbytes)
 
     def received(self, connection: ShapedConnection, nbytes: int) -> None:
-        """Bytes were read; the connection is paused until the downlink has passed them."""
+        """Count bytes that were read, and pause the connection until the emulated downlink has passed them."""
         if not self._down.limited:
             return
         lane = connection.shaped_lane
@@ -72,7 +76,7 @@ class Shaper:
             self._wake(lane.name, free_at)
 
     def forget(self, connection: ShapedConnection) -> None:
-        """A connection closed. Its pieces are dropped when their delay has passed."""
+        """Forget a closed connection. Its pieces are dropped when their delay has passed."""
         self._up.forget(connection)
         for paused in self._paused.values():
             paused.discard(connection)
@@ -90,7 +94,10 @@ class Shaper:
         self._in_flight.clear()
 
     def _wake(self, what: str, at: float) -> None:
-        """Set the timer for one purpose, unless it is early enough already."""
+        """Set a timer, unless it is early enough already.
+
+        what: "up" to take pieces for the uplink, "line" to deliver delayed ones, or a lane's name to resume reading.
+        """
         timer = self._timers.get(what)
         if timer is not None:
             if timer.when() <= at:

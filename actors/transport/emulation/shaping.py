@@ -2,6 +2,9 @@
 
 A transfer has three parts: bytes leave the sender at the rate of its uplink, take its one-way delay, and are read by
 the receiver at the rate of its downlink. Control goes before bulk, and the connections of a lane take turns.
+
+`Shaper` drives these classes with timers. A *lane* is the kind of a connection: control messages, or bulk (tensors). A
+*source* is a connection with bytes to send, and a *piece* is the bytes that it may send in one turn.
 """
 
 from __future__ import annotations
@@ -64,8 +67,10 @@ class Bucket:
         return int(min(MAX_CHUNK, max(MIN_CHUNK, CHUNK_S / self._seconds_per_byte)))
 
     def charge(self, now: float, nbytes: int, *, busy: bool) -> float:
-        """Charge bytes and return when the last has passed. `busy`: they were waiting, so a late timer is not
-        charged."""
+        """Charge bytes, and return when the last of them has passed.
+
+        busy: the bytes were already waiting, so a late timer costs no capacity, up to `CREDIT_S`.
+        """
         earliest = now - CREDIT_S if busy else now
         self.free_at = max(earliest, self.free_at) + nbytes * self._seconds_per_byte
         return self.free_at
@@ -107,10 +112,11 @@ class UplinkSchedule[AnyPieceSource: PieceSource]:
         self._ready: dict[Lane, deque[AnyPieceSource]] = {Lane.CONTROL: deque(), Lane.BULK: deque()}
         self._in_ready: set[AnyPieceSource] = set()
         self._last: dict[AnyPieceSource, float] = {}
+        """When each source's latest piece is due, so that jitter does not reorder its pieces."""
         self._busy = False
 
     def offer(self, source: AnyPieceSource) -> None:
-        """A source has bytes to send."""
+        """Queue a source that has bytes to send."""
         if source not in self._in_ready:
             self._in_ready.add(source)
             self._ready[source.shaped_lane].append(source)
@@ -120,7 +126,7 @@ class UplinkSchedule[AnyPieceSource: PieceSource]:
         self._bucket.charge(now, nbytes, busy=self._busy)
 
     def forget(self, source: AnyPieceSource) -> None:
-        """A source closed."""
+        """Forget a source that has closed."""
         self._last.pop(source, None)
 
     @property
@@ -148,9 +154,9 @@ class UplinkSchedule[AnyPieceSource: PieceSource]:
             self._in_ready.discard(source)
             return None
         queue.append(source)
-        left = self._bucket.charge(now, len(piece), busy=self._busy)
+        left_at = self._bucket.charge(now, len(piece), busy=self._busy)
         self._busy = True
-        at = max(left + self._delay + self._jitter * self._random.random(), self._last.get(source, 0.0))
+        at = max(left_at + self._delay + self._jitter * self._random.random(), self._last.get(source, 0.0))
         self._last[source] = at
         return PieceInFlight(at, source, piece)
 

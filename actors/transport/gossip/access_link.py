@@ -1,4 +1,7 @@
-"""What participants find out about their access links with the help of others: reachability, address and speed.
+"""Lets a participant learn about its own internet connection from its peers: reachability, address and speed.
+
+A machine behind a router cannot tell these by itself. `GossipLinks` answers its peers' requests with `DialBacks` and
+`SpeedTests`, and gives `OutsideHost` the address from which peers see its own connections come.
 
 Reachability: a participant connects back to a peer that asks, as libp2p's AutoNAT does.
 
@@ -31,7 +34,8 @@ MAX_DIAL_BACKS = 16
 MAX_OBSERVERS = 1024
 FRAME_BYTES = 32 << 10
 
-# Of all tests together, both directions. That is enough for two on fast lines, and for many on slow ones.
+# All speed tests together may move `MAX_BYTES` in a period, in both directions. That is enough for two tests on fast
+# links, and for many on slow ones.
 MAX_BYTES = 32 << 20
 PERIOD_S = 3600.0
 
@@ -47,7 +51,7 @@ def answer_prefix(nonce: bytes) -> bytes:
 
 
 class DialBacks:
-    """The requests that a participant is answering."""
+    """The attempts under way to connect back to peers that ask whether they can be reached."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -75,7 +79,7 @@ async def _answer(host: str, port: int, nonce: bytes) -> None:
 
 
 class OutsideHost:
-    """The host that a participant advertises. What others see of its connections shows that the provider changed it.
+    """Follows the public address that a participant advertises, when peers see that the provider has changed it.
 
     Only peers that have seen it at that host can report another one. So a host name stays, and so does an address from
     which connections never come, such as that of a load balancer. Two must agree, if two others have an address.
@@ -94,7 +98,10 @@ class OutsideHost:
         """Peer -> the last host that it has seen."""
 
     def observed(self, peer_id: str, host: str) -> None:
-        """A connection to this peer has come from that host. Raises ValueError for one that cannot be true."""
+        """Record the host from which a peer sees this participant, and move to it if enough peers agree.
+
+        Raises ValueError for a host that cannot be true.
+        """
         same_version = (ipaddress.ip_address(host).version == 6) == (":" in self._host)
         if not same_version or (host != self._host and peer_id not in self._seen):
             return
@@ -112,7 +119,7 @@ class OutsideHost:
 
 
 class SpeedTests:
-    """Counts the bytes of all tests."""
+    """Answers peers' speed tests, within one budget of bytes for all of them."""
 
     def __init__(self) -> None:
         self.allowed = True

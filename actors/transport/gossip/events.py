@@ -13,5 +13,8 @@ class GossipEvents(Protocol):
         """The last connection to a peer broke unexpectedly."""
 
     def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
-        """No connection formed. `peer_id` is empty if only an address was known; `refused`: no process listens
-        there."""
+        """No connection formed.
+
+        peer_id: empty if only an address was known.
+        refused: whether the machine answered that no process listens there.
+        """

@@ -1,5 +1,8 @@
 """One TLS connection for gossip: a hello from each side, then short messages.
 
+`GossipLinks`, the *owner*, creates one for each gossip connection that it dials or accepts. This class splits the bytes
+into frames, and calls the owner for each. Besides gossip, a peer may ask for a few services, which `FrameKind` lists.
+
     u8 kind | u24 length | bytes       kinds: see `FrameKind`
 
 A frame and its TLS record fit one segment. Nothing is acknowledged or sent again, because gossip may be lost.
@@ -23,7 +26,7 @@ from actors.transport.wire.errors import IdentityError, WireError
 MAX_FRAME = 512 << 10
 MAX_HELLO = 8 << 10
 MAX_OBSERVATIONS = 4
-"""The most observations of one connection: an answer is longer than its request."""
+"""The most OBSERVE and NOTICE requests on one connection, since an answer is longer than its request."""
 WRITE_LIMIT = 1 << 20
 """Above this many unsent bytes, further messages to a slow peer are dropped."""
 _BUFFER = 16 << 10
@@ -34,15 +37,22 @@ class FrameKind(enum.IntEnum):
     """The content of a frame."""
 
     DATA = 0
+    """A message of the membership protocol."""
     HELLO = 1
     REFUSAL = 2
     BYE = 3
+    """The sender closes the connection on purpose."""
     DIAL_BACK = 4
+    """Asks the receiver to connect back, as a test of whether the sender can be reached."""
     OBSERVE = 5
+    """Asks from which address the receiver sees this connection come. OBSERVED answers."""
     OBSERVED = 6
     ENVELOPE = 7
+    """A signed message that relays forward to a member without a link."""
     SPEED = 8
+    """A request or answer of a speed test."""
     NOTICE = 9
+    """Asks the host of a run for its *notice*, which says how to start, or answers that."""
 
 
 class GossipOwner(Protocol):
@@ -102,7 +112,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         self._asked = False
         """The peer was asked what it observes, and has not answered."""
         self._free_bytes = 0
-        """The bytes of speed tests, which have their own limit."""
+        """Bytes of speed tests, which have their own limit and are not charged to the peer as gossip."""
         self._owner = owner
         self._hello = hello
         self._handshake_s = handshake_s
@@ -113,7 +123,7 @@ class GossipConnection(asyncio.BufferedProtocol):
 
     @property
     def is_asked(self) -> bool:
-        """Whether a part of a request for the notice has arrived. With a courier's files, that may take a while."""
+        """Whether a NOTICE request has partly arrived. One that carries a club's files may take a while."""
         is_allowed = self.accepted and self._observations < MAX_OBSERVATIONS
         return is_allowed and len(self._waiting) > 0 and self._waiting[0] == FrameKind.NOTICE
 
@@ -170,7 +180,7 @@ class GossipConnection(asyncio.BufferedProtocol):
     # Called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The TLS handshake succeeded."""
+        """Read the peer's identity after the TLS handshake, send the hello, and start the timeout for the peer's."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         error = WireError("no-hello", f"no hello within {self._handshake_s:g} s")
@@ -188,7 +198,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         return memoryview(self._buffer)
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes were read into the buffer."""
+        """Handle the frames that the new bytes complete, and charge the bytes to the peer."""
         self._waiting += memoryview(self._buffer)[:nbytes]
         try:
             self._read()
@@ -201,7 +211,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         self._owner.gossip_read(self, nbytes - free)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection closed."""
+        """Tell the owner that the connection has closed."""
         self._stop_timer()
         self._transport = None  # a reference cycle with asyncio's TLS would keep a third of a mebibyte
         if not self.closed.done():
@@ -209,7 +219,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         self._owner.gossip_closed(self)
 
     def eof_received(self) -> bool | None:
-        """The peer closed the connection."""
+        """Let asyncio close the connection, since the peer has closed its side."""
         return None
 
     # Internal
@@ -230,6 +240,7 @@ class GossipConnection(asyncio.BufferedProtocol):
             self._frame(kind, body)
 
     def _frame(self, kind: int, body: bytes) -> None:
+        """Handle one frame. Raises WireError for a kind that is not allowed in the connection's present state."""
         if kind == FrameKind.DATA and self.accepted:
             self._owner.gossip_data(self, body)
         elif kind == FrameKind.ENVELOPE and self.accepted:
@@ -271,7 +282,8 @@ class GossipConnection(asyncio.BufferedProtocol):
             raise WireError("bad-gossip", f"an unexpected frame of kind {kind}")
 
     def _observed(self, body: bytes) -> None:
-        self._asked, seen = False, LINK_MESSAGES.decode(body)
+        seen = LINK_MESSAGES.decode(body)
+        self._asked = False
         try:
             self._owner.gossip_observed(self, split_address(seen.address if isinstance(seen, Observed) else "")[0])
         except ValueError:

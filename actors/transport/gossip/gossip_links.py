@@ -2,6 +2,10 @@
 
 A connection is dialled for the first message and stays open. So a probe costs one small packet each way and never waits
 behind a tensor, and all peers of a process that dies notice it at once.
+
+`GossipDriver` calls `send` and `contact`, and hears of arrivals and failures through `GossipEvents`. A large mesh
+cannot afford a connection between every pair, so a message may take a *detour*: over the data link to its receiver, or
+in a signed *envelope* that other members forward.
 """
 
 from __future__ import annotations
@@ -109,10 +113,9 @@ class GossipLinks:
         self._dial_backs = DialBacks()
         self.speed_tests = SpeedTests()
         self.notice: Callable[[str, bytes], bytes] = lambda peer_id, request: b""
-        """The function that, in a hosted run, answers a machine that asks how to start. Takes its peer id and its
-        request."""
+        """In a hosted run, answers a machine that asks how to start. Called with its peer id and its request."""
         self.outside: OutsideHost | None = None
-        """Learns what peers see of the connections to them."""
+        """Follows this participant's public address, from what peers see of its connections."""
         self._closing = False
         self.dropped = 0
         """Messages that were not sent: no address, a full queue, or a slow peer."""
@@ -154,7 +157,10 @@ class GossipLinks:
             self._dial(address, "", (address,), FrameKind.DATA, data)
 
     def drop_silent(self, peer_id: str) -> None:
-        """The peer's link has moved, so its address may have changed. TCP would notice that later than the mesh."""
+        """Close a peer's silent connections after its data link has moved, since its address may have changed.
+
+        TCP would notice that later than the mesh does.
+        """
         for connection in self._links.get(peer_id, ()):
             if self._loop.time() - connection.heard_at > self._profile.ping_s:
                 connection.close()
@@ -193,6 +199,7 @@ class GossipLinks:
         return connection
 
     def _dial(self, key: str, peer_id: str, addresses: tuple[str, ...], kind: FrameKind, data: bytes) -> None:
+        """Queue a message, and start dialling unless that is under way. `key` is the peer id, or else the address."""
         usable = [address for address in addresses if address.startswith(_PREFIX)]
         if self._closing or not usable:
             self.dropped += 1
@@ -273,6 +280,7 @@ class GossipLinks:
             self._events.on_gossip_unreachable(peer_id, address, refused)
 
     def _write(self, connection: GossipConnection, kind: FrameKind, data: bytes) -> None:
+        """Send a frame, after the emulated delay if there is one."""
         connection.used_at = self._loop.time()
         delay, jitter = self._delay
         if not delay and not jitter:
@@ -290,12 +298,12 @@ class GossipLinks:
     # Called by connections
 
     def gossip_connected(self, connection: GossipConnection) -> None:
-        """The TLS handshake succeeded. Of many connections that a peer opens, it keeps the latest ones."""
-        accepted = [one for one in self._all if one.peer_id == connection.peer_id and not one.dialled]
+        """Close the oldest connection that a peer has opened, if the new one is beyond `MAX_PER_PEER`."""
+        accepted = [other for other in self._all if other.peer_id == connection.peer_id and not other.dialled]
         if len(accepted) > MAX_PER_PEER:
             detail = f"{connection.peer_id[:8]} has opened more than {MAX_PER_PEER} for gossip"
             self._refusals.count("too-many-connections", detail, connection.peer_id)
-            min(accepted, key=lambda one: one.number).close()
+            min(accepted, key=lambda other: other.number).close()
 
     def gossip_read(self, connection: GossipConnection, nbytes: int) -> None:
         """Count the work for received bytes. A peer that causes too much is read more slowly."""
@@ -321,7 +329,7 @@ class GossipLinks:
         connection.used_at = self._loop.time()
         links = self._links.setdefault(peer_id, [])
         links.insert(0, connection)
-        links.sort(key=lambda one: (one.closed_orderly, self._preference(one)))
+        links.sort(key=lambda other: (other.closed_orderly, self._preference(other)))
         if len(links) > 1:
             self._loop.call_later(_DUPLICATE_CLOSE_S, self._close_duplicates, peer_id)
         if len(self._links) > MANY_CONNECTIONS:
@@ -357,19 +365,20 @@ class GossipLinks:
         now = self._loop.time()
         oldest = sorted(self._links.items(), key=lambda item: item[1][0].used_at)
         for count, (_, connections) in enumerate(oldest):
-            excess = len(self._links) - count
-            if excess <= MANY_CONNECTIONS or (now - connections[0].used_at < MAX_IDLE_S and excess <= MAX_CONNECTIONS):
+            remaining = len(self._links) - count
+            is_recent = now - connections[0].used_at < MAX_IDLE_S
+            if remaining <= MANY_CONNECTIONS or (is_recent and remaining <= MAX_CONNECTIONS):
                 return
             for connection in list(connections):
                 connection.close()
 
     def gossip_data(self, connection: GossipConnection, data: bytes) -> None:
-        """A message arrived. An error in its handler does not affect the connection."""
+        """Pass on a message. An error in its handler does not affect the connection."""
         connection.used_at = self._loop.time()
         self.on_data(connection.peer_id, data)
 
     def gossip_envelope(self, connection: GossipConnection, envelope: Envelope) -> None:
-        """An envelope arrived."""
+        """Pass an envelope to the detour, which opens or forwards it."""
         connection.used_at = self._loop.time()
         if not (connection.peer_id in self._blocked and self._blocks_incoming):
             self._detour.on_envelope(connection.peer_id, envelope)
@@ -397,7 +406,7 @@ class GossipLinks:
         self._dial_backs.start(connection.peer_id, host, request)
 
     def gossip_observed(self, connection: GossipConnection, host: str) -> None:
-        """A peer says from where a connection comes. Raises ValueError for an impossible host."""
+        """Record the host from which a peer sees this connection come. Raises ValueError for an impossible one."""
         if self.outside is not None:
             self.outside.observed(connection.peer_id, host)
 
@@ -406,7 +415,7 @@ class GossipLinks:
         self._refusals.count(reason, detail, connection.peer_id)
 
     def gossip_closed(self, connection: GossipConnection) -> None:
-        """A connection closed. If the last one of a peer breaks unexpectedly, the peer may be dead."""
+        """Forget a closed connection. Report it if it was the peer's last and broke, since the peer may be dead."""
         self._all.discard(connection)
         self._last_due_at.pop(connection, None)
         links = self._links.get(connection.peer_id, [])

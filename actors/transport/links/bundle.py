@@ -1,4 +1,9 @@
-"""The streams of one bulk connection, in both directions."""
+"""Holds the parallel streams of one bulk connection, in both directions.
+
+The *bulk* connection of a link carries its tensors. On a fast link, further connections (*streams*, see `streams/`)
+take over the large ones: `stripe` spreads a frame's payload over them in *pieces*, and only its header stays on the
+bulk connection. `LinkLane` owns the bundle, and `StreamOpener` adds the streams.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +23,12 @@ from actors.transport.wire.frame import Frame, striped_head
 
 
 class Bundle:
-    """Lives as long as its connection, and ends that if a stream fails.
+    """The streams of one connection. They close with the connection, and a failed stream aborts the connection.
 
     Args:
         connection: a connection of a bulk lane.
         token: names the connection in the hellos of its streams.
-        count: the demand of the link.
+        count: decides how many sending streams the link needs.
         request: called with the bundle and the number of sending streams that it should have, if it has fewer.
         drained: called when the streams have taken the last piece of the ordinary messages.
     """

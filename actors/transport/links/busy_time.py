@@ -1,4 +1,9 @@
-"""Measures of a participant's traffic: the bytes that it sends, and how long tensors were on their way."""
+"""Measures of a participant's traffic: the bytes that it sends, and how long tensors were on their way.
+
+The links report each interval in which bytes of a tensor were leaving or arriving. From these, `LineTime` estimates the
+bandwidth of this participant's own *line*, its uplink or downlink, apart from the slowness of its peers. *Fading*
+halves the weight of all earlier transfers, so that the estimates follow changes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ class BusyTime:
     def __init__(self) -> None:
         self.seconds = 0.0
         self.watch: Callable[[float, float], None] | None = None
-        """Gets begin and end of each interval that is counted."""
+        """Called with the start and end of each interval that is counted."""
         self._until = 0.0
 
     def add(self, began: float, ended: float) -> float:
@@ -73,11 +78,14 @@ class LineTime(BusyTime):
 
     def own_share(self) -> float:
         """Return the share of the recent time that this line would have needed with fast peers, from 0 to 1."""
-        most = max((nbytes for nbytes, _ in self._peers.values()), default=0.0)
-        if most <= 0 or self._recent_s <= 0:
+        most_bytes = max((nbytes for nbytes, _ in self._peers.values()), default=0.0)
+        if most_bytes <= 0 or self._recent_s <= 0:
             return 1.0
-        byte_s = min(seconds / nbytes for nbytes, seconds in self._peers.values() if nbytes >= SMALL_SHARE * most)
-        return min(1.0, sum(nbytes for nbytes, _ in self._peers.values()) * byte_s / self._recent_s)
+        # The fastest peer shows what this line can do. At that rate, all bytes would take bytes * best_s_per_byte.
+        best_s_per_byte = min(
+            seconds / nbytes for nbytes, seconds in self._peers.values() if nbytes >= SMALL_SHARE * most_bytes
+        )
+        return min(1.0, sum(nbytes for nbytes, _ in self._peers.values()) * best_s_per_byte / self._recent_s)
 
     def bytes_per_s(self) -> float:
         """Return the recent rate of this line with fast peers; 0 if it has hardly been waited for."""
@@ -109,7 +117,7 @@ class DownloadTime(LineTime):
         self._windows = [0.0] * MOST_WINDOWS
         """The bytes that have arrived in each window since the last fading."""
         self._proven_rate = 0.0
-        """The most that a single tensor has shown the link to carry since then."""
+        """The highest rate in bytes per second that a single tensor has reached since the last fading."""
 
     def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
         """Add an interval in which this many bytes arrived from a peer."""
@@ -120,7 +128,8 @@ class DownloadTime(LineTime):
             self._window_s *= 2
             merged = [first + second for first, second in zip(self._windows[::2], self._windows[1::2], strict=True)]
             self._windows = merged + [0.0] * len(merged)
-        # The line was busy throughout the interval, so that is the newest part of its busy time.
+        # Spread the bytes evenly over the windows that the interval covers. The line was busy throughout the interval,
+        # so it is the newest part of the busy time. `end` and `length` are measured in windows.
         end = busy_s / self._window_s
         length = (ended - began) / self._window_s
         if length <= end % 1:
@@ -135,8 +144,8 @@ class DownloadTime(LineTime):
         rates = sorted(nbytes / self._window_s for nbytes in self._windows[:complete])
         if len(rates) < FEWEST_WINDOWS or rates[len(rates) // 2] < STEADY * rates[-1]:
             return 0.0
-        rate = rates[3 * len(rates) // 4]
-        # A thin sender keeps the line busy for so long that the windows hide what came faster.
+        rate = rates[3 * len(rates) // 4]  # the upper quartile
+        # A slow sender keeps the line busy for so long that the windows hide what came faster.
         return 0.0 if self._proven_rate > 2 * rate else rate
 
     def fade(self) -> None:
@@ -156,9 +165,9 @@ class TransferTime(BusyTime):
     def __init__(self) -> None:
         super().__init__()
         self.uploads = LineTime()
-        """The part in which they waited to be sent."""
+        """The time in which tensors waited to be sent."""
         self.downloads = DownloadTime()
-        """The part in which they had arrived in part."""
+        """The time in which a tensor had partly arrived."""
 
     def add_upload(self, peer: str, nbytes: int, began: float, ended: float) -> None:
         """Add an interval in which this many bytes of tensors waited to be sent to a peer."""

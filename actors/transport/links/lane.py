@@ -1,4 +1,11 @@
-"""One lane of a link: its outbox, its current connection, and the counts that survive a break."""
+"""One lane of a link: its outbox, its current connection, and the counts that survive a break.
+
+A `PeerLink` has two *lanes*, control and *bulk* (tensors), so that small messages never wait behind large ones. `pump`
+moves bytes from the lane's outbox to its connection, whenever a message is queued or the socket has room. *Background*
+messages, such as state transfers, give way to all others, the *ordinary* ones. A bulk lane may also send large tensors
+over a *bundle* of parallel connections, its *streams*. A *shaper*, if there is one, limits the rate and pulls the bytes
+itself.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +46,7 @@ FIRST_WINDOW_BYTES = 2 << 20
 """The receive buffer with which a bulk connection begins: enough for the sender to notice a far and fast line."""
 _PIECES_PER_TURN = 4
 _SAME_CLOCK_S = 0.1
+"""The event loop's clock is taken for a simulated one if it differs from the system's by more than this."""
 
 
 class LinkLane:
@@ -59,7 +67,7 @@ class LinkLane:
         self._bundle: Bundle | None = None
         self.connection: Connection | None = None
         self.pending: Connection | None = None
-        """One that was dialled here and whose hello is not answered yet."""
+        """A connection that was dialled here and whose hello is not answered yet."""
         self.changing = asyncio.Lock()
         """A lock that is held while a connection is made, and while another one replaces it."""
         self.received = 0
@@ -76,7 +84,7 @@ class LinkLane:
         self._waiting_since: float | None = None
         """The time since which an ordinary message has waited for the socket; None if none does."""
         self._last_piece = 0
-        """Bytes that were written then."""
+        """The bytes that were written at `_waiting_since`."""
         self._watch: UploadWatch | None = None
         """Measures uploads. None with a shaper or without tcp_info; the wait for the socket counts then."""
         self._peer_id = peer_id
@@ -130,7 +138,7 @@ class LinkLane:
         self.outbox.set_limits(OUTBOX_LIMITS[self.lane] + extra, BACKGROUND_LIMIT + extra // 2)
 
     def start(self, received: int) -> None:
-        """Send over the connection, after the `received` messages that the peer has. Raises WireError."""
+        """Start sending over the connection, after the `received` messages that the peer has. Raises WireError."""
         connection = self.connection
         assert connection is not None
         self.outbox.resume(received)
@@ -203,7 +211,7 @@ class LinkLane:
         self.heard_at = now
 
     def on_ack(self, received: int) -> None:
-        """The peer has received `received` messages in total. Raises WireError for an impossible number."""
+        """Release the first `received` messages, which the peer has, and send on. Raises WireError if impossible."""
         if received < 0:
             raise WireError("bad-ack", "a negative number of messages")
         before = self.outbox.acked_bytes
@@ -213,7 +221,7 @@ class LinkLane:
         self.pump()
 
     def _check_window(self, connection: Connection) -> None:
-        """The socket takes no more. Take streams if that is due to its window."""
+        """Ask for streams if the socket is blocked because its TCP window limits the rate."""
         now = self._loop.time()
         if self.bundle is None or self._stream_count.wanted(now):
             return
@@ -223,6 +231,7 @@ class LinkLane:
             self.adjust_streams()
 
     def _on_acked(self, bundle: Bundle, nbytes: int) -> None:
+        """Use newly acknowledged bytes to measure the rate, and ask for more streams if it calls for them."""
         if bundle.sender.queued_bytes > self.outbox.queued_bytes:  # the outbox would not bound that queue any more
             raise WireError("bad-ack", "a message was acknowledged before its tensors were sent")
         if self.streams:
@@ -238,7 +247,7 @@ class LinkLane:
             self.adjust_streams()
 
     def _begin(self, frame: Frame) -> Sequence[memoryview]:
-        """Return what the connection carries of a frame."""
+        """Start a frame, giving a large payload to the streams if there are any. Return what the connection carries."""
         if not frame.is_large or (bundle := self.bundle) is None:
             return frame.buffers
         self._stream_count.on_sent(self._loop.time())

@@ -1,5 +1,9 @@
 """The link to one member: two lanes, and a session that survives short breaks.
 
+`TcpTransport` has one `PeerLink` for each other member. Its *lanes*, control and bulk (tensors), each have one
+connection, which begins with a *hello* from both sides. The hello names a *session* and says how many of its messages
+have arrived, so that a new connection resumes exactly where a broken one stopped.
+
 connecting --both hellos--> up --a lane breaks--> broken --both hellos--> up     no message is lost or repeated
                                  +--- silent, or broken for too long ---> lost --both hellos--> up in another session
                                  +--- unused, in a large mesh ---> standby --a message--> up
@@ -55,11 +59,13 @@ _SURPLUS_S = 2.0
 _SILENT = 0.2
 """Other connections are tried after this share of `silence_s` without an answer. With less, a busy peer has to accept
 more of them; with more, messages wait for longer when a relay dies or an address changes."""
+# Received messages are acknowledged after this many bytes, messages or seconds.
 _MAX_BYTES = 1 << 20
 _MAX_STREAMED_BYTES = 4 << 20
-"""The same while further tensors arrive over streams, whose outbox is larger."""
+"""Replaces `_MAX_BYTES` while further tensors arrive over streams, whose outbox is larger."""
 _MAX_MESSAGES = 64
 _MAX_DELAY_S = 0.1
+# `RateMeter` averages over this many intervals of this length.
 INTERVAL_S = 1.0
 INTERVALS = 5
 
@@ -125,7 +131,7 @@ class PeerLink:
         """Called when the link ends its standby."""
         self._permanent = True
         self._surplus = False
-        """This participant has too many links, and has used the others since this one."""
+        """Whether the link should close soon: this side has too many links, or the peer does not need this one."""
         self._redial = Redial(self.lanes.values(), lambda lane: host.dial(self, lane), peer.name, first=dials)
 
     # Connections
@@ -158,25 +164,25 @@ class PeerLink:
         self._go_live()
 
     def is_redundant(self, new: Connection, lane: Lane, *, dialled: bool) -> bool:
-        """Whether a new connection is not needed. If both sides dial, that of the smaller id stays.
+        """Whether to refuse a new connection. If both sides dial, the one dialled by the smaller id stays.
 
         A direct connection replaces a relayed one, and any replaces a silent one, which the peer may have lost.
 
-        dialled: by this participant.
+        dialled: whether this participant has dialled the new connection.
         """
         old = self.lanes[lane].connection
         if dialled or not self._redial.first:  # what was dialled here was needed, or `attach` would have closed it
             return False
         if old is None:
             return self.lanes[lane].pending is not None
-        better = old.path is Path.RELAYED and new.path is not Path.RELAYED
-        if better and self.lanes[lane].pending is not None:  # both have found a direct path
+        is_more_direct = old.path is Path.RELAYED and new.path is not Path.RELAYED
+        if is_more_direct and self.lanes[lane].pending is not None:  # both have found a direct path
             return True
-        return not better and not self._redial.is_stale(self.lanes[lane])
+        return not is_more_direct and not self._redial.is_stale(self.lanes[lane])
 
     def _go_live(self) -> None:
         """Start both lanes when both have a connection and their hellos name the same session."""
-        hellos = [c.hello for lane in self.lanes.values() if (c := lane.connection) is not None]
+        hellos = [lane.connection.hello for lane in self.lanes.values() if lane.connection is not None]
         sessions = {hello.session for hello in hellos if hello is not None}
         if len(hellos) < len(self.lanes) or len(sessions) != 1:
             return
@@ -199,11 +205,11 @@ class PeerLink:
         for lane in self.lanes.values():
             connection = lane.connection
             if connection is not None and connection.hello is not None and not connection.live:
-                known = connection.hello.peer_session == self._own_session
-                lane.start(connection.hello.received if known else 0)
+                is_same_session = connection.hello.peer_session == self._own_session
+                lane.start(connection.hello.received if is_same_session else 0)
 
     def on_handshake_ended(self) -> None:
-        """A lane has no pending connection any more. Its present one may have waited for that."""
+        """Try again to start the lanes, which may have waited for a pending connection that is now settled."""
         if not self.closed and not all(lane.live for lane in self.lanes.values()):
             try:
                 self._go_live()
@@ -211,7 +217,7 @@ class PeerLink:
                 self.end_session(error.detail)
 
     def end_session(self, reason: str) -> None:
-        """Count from zero on both sides. Once their counts differ, every connection of the session would fail."""
+        """Give up the session, so that both sides count from zero. With unequal counts, every connection would fail."""
         for lane in self.lanes.values():
             if lane.pending is not None:  # its hello names the old session
                 lane.pending.abort(reason)
@@ -219,6 +225,7 @@ class PeerLink:
             self._declare_lost(reason)
 
     def _restart(self, reason: str, *, report: bool) -> None:
+        """Drop the queues and counts of both lanes, and tell the owner that the peer was lost if `report` is set."""
         for lane in self.lanes.values():
             lane.restart()
         self._rtt = None
@@ -227,13 +234,14 @@ class PeerLink:
             self._host.peer_down(self, reason)
 
     def connection_closed(self, connection: Connection) -> None:
-        """One of the connections closed."""
+        """Detach a closed connection. The link is then broken, goes on standby, or is lost after a Goodbye."""
         for lane in self.lanes.values():
             if lane.connection is connection:
                 lane.disconnect()
                 self._liveness.on_broken(self._loop.time())
                 if lane.pending is None and not self._peer_closing:
-                    if lane.lane is Lane.CONTROL:  # only it has pings, so only it shows that a router has lost both
+                    # Only the control lane has pings, so only it shows that a router has dropped both connections.
+                    if lane.lane is Lane.CONTROL:
                         self._abort("the control lane broke")
                     self._stand_by_if_unused()
         if self._peer_closing and not self.closed and all(lane.connection is None for lane in self.lanes.values()):
@@ -286,14 +294,16 @@ class PeerLink:
             self._pinged_at = -math.inf
 
     def on_unwanted(self) -> None:
-        """The peer does not need this link. It closes now, unless this side does."""
+        """Put the link on standby because the peer does not need it, unless this side does."""
         self._surplus = True
         self._stand_by_if_unused()
 
     @property
     def _unused(self) -> bool:
         standby_s = self._host.profile.standby_s
-        recent = self._loop.time() - self._used_at < (min(standby_s, _SURPLUS_S) if self._surplus else standby_s)
+        if self._surplus:
+            standby_s = min(standby_s, _SURPLUS_S)
+        recent = self._loop.time() - self._used_at < standby_s
         return not (self._permanent or recent or any(lane.outbox.queued_bytes for lane in self.lanes.values()))
 
     def _stand_by_if_unused(self) -> None:
@@ -304,7 +314,7 @@ class PeerLink:
             self._abort("the link is not needed")
 
     def use(self) -> None:
-        """One side has messages for the other."""
+        """Mark the link as in use and end its standby, because one side has messages for the other."""
         self._used_at = self._loop.time()
         self._surplus = False
         self._wake()
@@ -318,11 +328,11 @@ class PeerLink:
     # Liveness
 
     def extend_after_stall(self, seconds: float) -> None:
-        """This process did not run for a while."""
+        """Extend the timeouts by the seconds in which this process did not run."""
         self._liveness.extend_after_stall(seconds, self._loop.time())
 
     def on_dial_refused(self) -> None:
-        """The peer's machine refused a connection. If the link is broken, too, the peer's process has ended."""
+        """Note a refused connection. If the link is broken too, the peer's process has ended, and it is lost now."""
         now = self._loop.time()
         self._liveness.on_refused(now)
         self._check_liveness(now)
@@ -347,7 +357,7 @@ class PeerLink:
             self._redial.silent = True
 
     def on_bytes(self, connection: Connection, nbytes: int) -> None:
-        """The peer sent bytes."""
+        """Count bytes from the peer, which also show that it is alive."""
         now = self._loop.time()
         if connection.hello is not None:
             self.lanes[connection.hello.lane].on_bytes(nbytes, now, in_payload=connection.in_payload)
@@ -406,10 +416,12 @@ class PeerLink:
         self._acks.add(nbytes, _MAX_STREAMED_BYTES if connection.has_undelivered else _MAX_BYTES)
 
     def _received(self) -> tuple[int, int]:
+        """Return both lanes' counts of received messages. The caller sends them, so the delayed ack is cancelled."""
         self._acks.clear()
         return self.lanes[Lane.CONTROL].received, self.lanes[Lane.BULK].received
 
     def _send_unsequenced(self, message: object) -> None:
+        """Send a message of the link itself ahead of the queue. It is neither counted nor repeated after a break."""
         control = self.lanes[Lane.CONTROL]
         control.outbox.put_unsequenced(self._host.frame_of(message))
         control.pump()
@@ -486,7 +498,7 @@ class DelayedAck:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, nbytes: int, max_bytes: int = _MAX_BYTES) -> None:
-        """A message has arrived."""
+        """Count a received message, and acknowledge now if a limit is reached."""
         self._messages += 1
         self._bytes += nbytes
         if self._bytes >= max_bytes or self._messages >= _MAX_MESSAGES:
@@ -495,7 +507,7 @@ class DelayedAck:
             self._timer = asyncio.get_running_loop().call_later(_MAX_DELAY_S, self._due)
 
     def clear(self) -> None:
-        """Nothing is left to acknowledge."""
+        """Cancel the pending acknowledgement."""
         self._bytes = self._messages = 0
         if self._timer is not None:
             self._timer.cancel()
@@ -519,7 +531,7 @@ class RateMeter:
 
     @property
     def bytes_per_s(self) -> float:
-        """0 before the first interval has passed."""
+        """The average rate; 0 before the first interval has passed."""
         if len(self._totals) < 2:
             return 0.0
         began, before = self._totals[0]

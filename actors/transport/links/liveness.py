@@ -1,5 +1,8 @@
 """Decides when a peer is lost, from times that are passed in.
 
+Each `PeerLink` reports to its `Liveness` what happens on its two connections (*lanes*), and polls `reason_lost`. A link
+on *standby* was closed on purpose, because it is unused.
+
 A peer whose connections broke and whose machine refuses further ones is lost at once, because its process has ended.
 Otherwise there are three timeouts: for a link that never formed, for one that broke, and for a peer that sends nothing.
 A stall of this process extends them all: it says nothing about the peer.
@@ -44,32 +47,32 @@ class Liveness:
         self._redial_s = self._profile.redial_s
 
     def on_standby(self) -> None:
-        """The link is not needed, so the peer cannot be lost."""
+        """Suspend the timeouts, since a link that is not needed cannot lose its peer."""
         self.up = False
         self._standby = True
 
     def on_wanted(self, now: float) -> None:
-        """The link is needed again. It has more time than a broken one, because many may form at once."""
+        """Start the timeout of a link that leaves standby. It is longer than after a break: many may form at once."""
         self._standby = False
         self._broken_at = now
         self._redial_s = self._profile.redial_s + self._profile.handshake_s
 
     def on_broken(self, now: float) -> None:
-        """A lane broke. The timeout runs from the first of several breaks."""
+        """Start the timeout for a broken lane. It runs from the first of several breaks."""
         if self.up:
             self.up = False
             self._broken_at = now
 
     def on_bytes(self, now: float) -> None:
-        """The peer sent something."""
+        """Note that the peer has sent something."""
         self.heard_at = now
 
     def on_refused(self, now: float) -> None:
-        """The peer's machine refused a connection."""
+        """Note that the peer's machine has refused a connection."""
         self._refused_at = now
 
     def mark_lost(self) -> None:
-        """The loss was reported."""
+        """Note that the loss was reported, so that it is not reported again."""
         self.up = False
         self.lost = True
         self._broken_at = None
@@ -92,7 +95,7 @@ class Liveness:
         return LinkState.BROKEN if formed else LinkState.DIALING
 
     def extend_after_stall(self, seconds: float, now: float = math.inf) -> None:
-        """This process did not run for a while. What has happened since it woke up does not move past `now`."""
+        """Extend all timeouts by the seconds in which this process did not run. No time is moved past `now`."""
         self._wanted_at = min(now, self._wanted_at + seconds)
         self.heard_at = min(now, self.heard_at + seconds)
         if self._broken_at is not None:

@@ -1,5 +1,9 @@
 """The messages of one lane that wait to be sent, or may have to be sent again.
 
+A *lane* is one of a link's two ordered channels, and a *frame* is an encoded message. The link calls `put`, and the
+lane takes bytes with `next_piece` whenever its socket has room. *Background* messages, such as state transfers, give
+way to all others, the *ordinary* ones. *Unsequenced* ones, such as pings, bypass the queue.
+
 When a connection breaks, messages in the kernel's buffers may be lost. So a message is kept until the peer has
 acknowledged it; after a break, sending continues with the first message that the peer's hello does not count.
 Messages have no numbers on the wire: both sides count them.
@@ -199,7 +203,7 @@ class Outbox:
         return head[:limit]
 
     def ack(self, received: int) -> None:
-        """The peer has received `received` messages in total. Raises WireError if fewer were sent."""
+        """Release the session's first `received` messages, which the peer has. Raises WireError if fewer were sent."""
         count = received - self._base
         if count > self._next:
             raise WireError("bad-ack", f"{received} messages acknowledged, {self._base + self._next} sent")
@@ -248,5 +252,6 @@ class Outbox:
             self._unacked.append(self._background.popleft())
         frame = self._unacked[self._next]
         self._next += 1
-        self._ordinary_waiting -= not frame.kind.background
+        if not frame.kind.background:
+            self._ordinary_waiting -= 1
         return frame

@@ -1,4 +1,9 @@
-"""Dials whenever a lane has no connection, or its peer is silent: the peer's address or relay may be gone."""
+"""Dials whenever a lane has no connection, or its peer is silent: the peer's address or relay may be gone.
+
+Each `PeerLink` has one `Redial`, with a task for each of its two *lanes* (control and bulk). A task waits until its
+lane needs a connection, and then dials with exponential back-off. The member with the smaller id dials first, so that
+both sides seldom dial at once.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ OTHER_DIALS_S = 2.0
 """Without a connection for this long, the participant with the larger id dials, too: a router may keep the other one
 from reaching it. With less, both dial each time; with more, such a participant takes part later."""
 
-# The pause between two dials doubles from the first to the second. Up to half of it is left out at random, so that the
+# The pause between two dials doubles between these bounds. Up to half of it is left out at random, so that the
 # peers of a participant that restarts do not all dial at the same moment.
 _MIN_PAUSE_S = 0.05
 _MAX_PAUSE_S = 1.0
@@ -58,7 +63,7 @@ class Redial:
             self._silent = self._loop.create_future()
 
     def is_stale(self, lane: LinkLane) -> bool:
-        """Whether the peer may have lost the connection of a lane, so that it dials with a reason."""
+        """Whether a lane has been quiet for so long that the peer may have lost its connection, and rightly dials."""
         return self._loop.time() - lane.heard_at > OTHER_DIALS_S / 2
 
     def stop(self) -> None:

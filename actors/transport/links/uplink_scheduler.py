@@ -1,5 +1,8 @@
 """Shares one uplink between the links of a transport: background messages yield to ordinary bulk messages of all links.
 
+*Background* messages carry state transfers, and *ordinary* ones the tensors of the training. Both use a link's *bulk
+lane*, whose outbox asks `may_begin` before it starts a background message.
+
 TCP divides an uplink evenly between connections, so a chunk of state for one peer slows an activation for another. A
 background message that has started is finished. The next one starts only when no bulk lane has ordinary messages that
 its socket has not taken. The wait is bounded, because another lane may be slow only because of its peer's downlink.
@@ -66,12 +69,12 @@ class UplinkScheduler:
         self._lanes.append(lane)
 
     def remove(self, lane: BulkLane) -> None:
-        """A lane was closed."""
+        """Forget a lane that was closed."""
         self._lanes.remove(lane)
         self.reset(lane)
 
     def reset(self, lane: BulkLane) -> None:
-        """A lane dropped its messages."""
+        """Stop a lane's wait, because it has dropped its messages."""
         self._waiting_since.pop(lane, None)
         self._waiting.pop(lane, None)
         self.on_drained()
@@ -89,7 +92,7 @@ class UplinkScheduler:
         return False
 
     def on_drained(self) -> None:
-        """A lane may have handed over its last ordinary message. Without this call, waiting lanes wait too long."""
+        """Wake the waiting lanes if no ordinary message is left. Call it when a lane may have handed over its last."""
         if self._waiting and not self._any_ordinary():
             self._set_timer(self._clock.time())
 

@@ -2,6 +2,9 @@
 
 TLS and the kernel take a mebibyte or more of each connection at once, which is all that an average has under way to
 one peer. So the time in which messages wait for the socket says little about an uplink, however thin it is.
+
+A link's lane for tensors therefore calls `UploadWatch.start` when it has written. The watch then samples the kernel's
+count of unsent bytes, and reports the intervals from which `busy_time.py` estimates the uplink's bandwidth.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from actors.transport.connections.sockets import (
 from actors.transport.links.uplink_scheduler import Timer, TimerLoop
 
 SAMPLE_S = 0.025
-"""The time between two looks at a connection whose bytes wait. A shorter wait is not counted."""
+"""The time between two samples of a connection whose bytes wait. A shorter wait is not counted."""
 
 
 class UploadWatch:
@@ -41,7 +44,7 @@ class UploadWatch:
         self._timer: Timer | None = None
 
     def start(self) -> None:
-        """Bytes were written. Watch them until none waits."""
+        """Start sampling after bytes were written, and go on until none waits."""
         if self._timer is None:
             self._continue(self._read(), self._clock.time())
 

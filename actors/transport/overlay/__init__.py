@@ -1,5 +1,7 @@
 """How members of a large mesh reach each other without a link between each two of them.
 
+A *relay* is a member with a reachable address, and a *home* is a member without one.
+
 Above 65 members, relays cannot all be connected either. Each keeps links to its neighbours on four rings (Space
 Shuffle), so a message takes about three hops among a hundred relays. If no neighbour is nearer to the target, the relay
 opens a new link. Gossip prefers existing links.

@@ -1,7 +1,11 @@
-"""Which links a member keeps when it cannot have one to each other member. Times are seconds of any one clock.
+"""Decides which links a member keeps when it cannot have one to each other member.
 
-It gives places to these, in this order: its own relays, links that it has just used, neighbours on the rings, homes
-whose relay it is, and links that it used earlier. A full relay tells homes so, and they take their next relay.
+In a large mesh, members with an address (*relays*) forward short messages for those without one (*homes*), and to their
+neighbours on hash rings (`rings.py`). `LinkTable` asks `permanent` which links to keep without traffic, and calls
+`surplus` on every tick to stay within `max_links`. Times are seconds of any one clock.
+
+A member prefers, in this order: its own relays, links that it has just used, neighbours on the rings, homes whose relay
+it is, and links that it used earlier. A full relay tells homes so, and they take their next relay.
 """
 
 from __future__ import annotations
@@ -15,13 +19,13 @@ from actors.transport.overlay.rings import RingOverlay, relays_of_a_home
 from actors.transport.overlay.routes import Overlay
 
 GOSSIP_SHARE = 3 / 16
-"""The fraction of `max_links`, which links that can close leave to gossip and to those that are about to form."""
+"""The fraction of `max_links` that is kept free for gossip connections and for links that are about to form."""
 FULL_SHARE = 15 / 16
-"""The fraction of `max_links`, above which a relay is full."""
+"""A relay is full above this fraction of `max_links`."""
 RECENT_S = 30.0
 """A link that was used within this time counts for more than one that is kept for others."""
 LEAVE_S = 5.0
-"""A member that is still linked this long after it was told that the relay is full has no other one."""
+"""A member that is still linked this long after it was told that the relay is full has no other relay."""
 FULL_S = 300.0
 """A relay counts as full for one to three times this, so that its homes return one by one. It tells each only once in
 this time. With less, homes move more often; with more, they stay longer with relays at which others look late."""
@@ -30,7 +34,7 @@ this time. With less, homes move more often; with more, they stay longer with re
 def overlay_of(
     public: frozenset[str], members: int, max_links: int, name_of: Callable[[str], str], before: Overlay | None = None
 ) -> Overlay:
-    """Return the overlay of a mesh; the one `before` if it is the same, since that has computed relays."""
+    """Return the overlay of a mesh. An unchanged overlay `before` is reused, since it has cached the relays."""
     relays = relays_of_a_home(members, len(public)) if members - 1 > max_links else None
     earlier = before.relays if isinstance(before, RingOverlay) else None
     if before is not None and (before.public, earlier) == (public, relays):
@@ -68,13 +72,14 @@ class KeptLinks:
         """The time until which no link is kept to each member, because one side is full; the one that was full last
         comes last."""
         self._refused_at: dict[str, float] = {}
+        """Member -> when it was told that this relay is full."""
 
     def permanent(self, overlay: Overlay, silent: Set[str]) -> set[str]:
         """Return the members to which a link is kept without messages."""
         return overlay.permanent_links(self._own_id, silent, self._avoided_until)
 
     def on_full(self, overlay: Overlay, relay: str, quiet_s: Callable[[str], float], now: float) -> bool:
-        """A relay says that it is full; return whether `permanent` may have changed.
+        """Avoid a relay that says it is full, and return whether `permanent` may have changed.
 
         A home leaves it only if it can be reached through another one meanwhile.
         """
@@ -107,6 +112,8 @@ class KeptLinks:
         used_at = {peer: at for peer, at in used_at.items() if peer not in silent}
         if len(used_at) <= self._kept:
             return Surplus()
+        # A link's worth is the time of its last use. One that is `shared` (kept for another member, whose relay or
+        # neighbour this is) counts as used at least `RECENT_S` ago, with its rank as a tie-break.
         worth = dict(used_at)
         shared = set[str]()
         if isinstance(overlay, RingOverlay) and overlay.is_relay(self._own_id):
@@ -123,7 +130,8 @@ class KeptLinks:
             self._refused_at[peer] = now
             if peer in overlay.public:
                 self._avoid(peer, now)
-        return Surplus(ordered[self._kept :], refused, sum(self._refused_at[peer] < now - LEAVE_S for peer in beyond))
+        staying = sum(self._refused_at[peer] < now - LEAVE_S for peer in beyond)
+        return Surplus(ordered[self._kept :], refused, staying)
 
     def _rank(self, peer: str, is_relay: bool, now: float) -> int:
         """Return the rank of a link that is kept for another member.
@@ -132,5 +140,7 @@ class KeptLinks:
         """
         refused_at = self._refused_at.get(peer)
         if refused_at is not None and refused_at >= now - LEAVE_S:
-            return 0
-        return 3 if is_relay else 1 if refused_at is None else 2
+            return 0  # it was just told to leave
+        if is_relay:
+            return 3
+        return 1 if refused_at is None else 2  # a home that stayed after it was told has no other relay

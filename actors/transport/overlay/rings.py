@@ -1,5 +1,8 @@
 """The overlay of a mesh with more members than one may have links. Relays pass a message on over several links.
 
+A *relay* is a member with an address. A *home* has none, and is reached through the relays that it keeps links to,
+chosen among its *candidates*. `AsideRouter` calls `route` at each hop of a short message.
+
 Each relay has a place on a few rings, by a hash of its name, and keeps a link to both neighbours on each. A message
 goes to the neighbour that is nearest to its target on any ring (Space Shuffle; Yu and Qian, 2014). So a relay has the
 same few links to others however many they are, and a death or a join changes only those beside it.
@@ -18,7 +21,7 @@ from actors.transport.overlay.routes import MAX_QUIET_S, RELAYS, Hop, Overlay
 RINGS = 4
 """With fewer, a message takes more hops (3 among a hundred relays); each further one takes two links."""
 CANDIDATES = 6
-"""Relays at which others look for a home. It takes the next one for each that is silent or full."""
+"""The number of relays at which others look for a home. It takes the next one for each that is silent or full."""
 MANY_HOMES = 12
 """The number of homes of a relay, on average. Above this, homes keep two relays instead of three."""
 MAX_RING_HOPS = 32
@@ -26,6 +29,7 @@ MAX_PASSES = 4
 """The most passes of an envelope through one relay: it has a copy for each relay of its receiver, and one may turn
 back."""
 _TURN = 1 << 32
+"""The circumference of a ring: places are 32-bit numbers."""
 
 
 def relays_of_a_home(members: int, public: int) -> int:
@@ -34,10 +38,10 @@ def relays_of_a_home(members: int, public: int) -> int:
 
 
 class RingOverlay(Overlay):
-    """See `Overlay`. A second key with the name of a relay is treated as a home.
+    """An `Overlay` whose relays are linked only to ring neighbours. A second key with a relay's name is a home.
 
     Args:
-        relays: of each home.
+        relays: the number of relays of each home.
     """
 
     max_passes = MAX_PASSES
@@ -64,7 +68,8 @@ class RingOverlay(Overlay):
 
     def relays_of(self, member: str) -> tuple[str, ...]:
         """Return the members to which this one keeps links, as long as none is silent or full."""
-        return self.candidates(member)[: None if member in self._places else self.relays]
+        candidates = self.candidates(member)
+        return candidates if member in self._places else candidates[: self.relays]
 
     def permanent_links(self, member: str, silent: Set[str], full: Iterable[str] = ()) -> set[str]:
         """Return the members to which this one keeps links. The `silent` ones stay, since they may return.
@@ -110,21 +115,23 @@ class RingOverlay(Overlay):
     def _targets(self, here: str, home: str, via: str, quiet_s: Callable[[str], float]) -> list[str]:
         """Return the relays to which a message for a home goes.
 
-        Copies begin at its first candidates. Each moves on by their number when it finds no link, so they never meet.
+        One copy begins at each of the home's first `relays` candidates. A copy that finds no link moves on by `relays`
+        candidates, so two copies never meet.
         """
         candidates = self.candidates(home)
         targets = []
-        for first in [candidates.index(via)] if via in candidates else range(self.relays):
+        starts = [candidates.index(via)] if via in candidates else range(self.relays)
+        for first in starts:
             for relay in candidates[first :: self.relays]:
                 if relay != here:
                     targets.append(relay)
                     is_watched = relay in self._neighbours[here] or quiet_s(relay) < math.inf
-                    if not is_watched or quiet_s(relay) < MAX_QUIET_S:  # or else it may be dead
+                    if not is_watched or quiet_s(relay) < MAX_QUIET_S:  # else it may be dead: add the next too
                         break
         return targets
 
     def _towards(self, here: str, target: str, answering: Iterable[str]) -> str:
-        """Return the relay that is nearest to the target; the target itself, to be dialled, if that is this one."""
+        """Return the answering relay nearest to the target, or the target, to be dialled, if `here` is nearest."""
         goal = self._places[target]
 
         def distance(relay: str) -> int:

@@ -1,5 +1,8 @@
 """Which links the members of a large mesh keep, and the way of a short message between two that have none.
 
+A member without an address, a *home*, cannot be dialled. `LinkTable` asks `Overlay` which links to keep open, and
+`AsideRouter` asks it for the next hops of gossip and other messages of the transport.
+
 Each member keeps links to a few relays: members with an address. Rendezvous hashing (Thaler and Ravishankar, 1998)
 chooses them, so all who know the members also know their relays, and a change of one relay moves only its own links.
 Here, relays dial each other. With more members than one may have links, they pass messages on instead; see `rings`.
@@ -66,7 +69,7 @@ class Overlay:
         return self.candidates(member)
 
     def permanent_links(self, member: str, silent: Set[str], full: Iterable[str] = ()) -> set[str]:
-        """Return the relays of a member, and those that follow the `silent` ones if these are dead. None is `full`.
+        """Return the relays of a member, plus the next choices if any of them is `silent`. `full` is ignored here.
 
         A home that has lost all its relays learns of their death last. The others then look for it at the next ones.
         """
@@ -74,6 +77,7 @@ class Overlay:
         return relays.union(self._highest(member, {member, *silent})) if relays & silent else relays
 
     def _highest(self, member: str, without: Set[str], count: int = RELAYS) -> tuple[str, ...]:
+        """Return the `count` relays with the highest rendezvous hash for a member, apart from those in `without`."""
         weights = ((_weight(member, name), relay) for name, relay in self._by_name.items() if relay not in without)
         return tuple(relay for _, relay in heapq.nlargest(count, weights))
 
@@ -86,7 +90,7 @@ class Overlay:
     ) -> list[Hop]:
         """Return where the copies of a message go next; see `next_hops`.
 
-        via: with which it has arrived.
+        via: the `Hop.via` with which the message has arrived.
         linked: at least the members to which the link is up.
         """
         return [Hop(peer, "") for peer in self.next_hops(here, to, quiet_s, rng)]

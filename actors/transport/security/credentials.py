@@ -1,4 +1,10 @@
-"""Ed25519 signatures and certificates for signed statements, checked against the run's authority."""
+"""Signs and verifies gossip's statements, and checks that their authors were invited to the run.
+
+Each member's record carries a *credential*: a chain of one to three certificates that leads to the run's *authority*,
+the owner's key. The owner signs a member's certificate directly, or signs a *voucher* with which the member certifies
+its own key, or a *delegate* who makes vouchers (`vouchers.py`). A *ticket* is the id of a voucher. `StatementSigner`
+calls `RunCrypto` for each statement that it has not seen yet.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,7 @@ from actors.transport.wire.errors import IdentityError
 
 _MAX_CACHED = 4096
 _CONSTRAINTS = [x509.BasicConstraints(length is not None, length) for length in (None, 0, 1)]
-"""The basic constraints of the certificates of a participant, its voucher, and the delegate that has made this."""
+"""The basic constraints that a chain must have, in order: the participant's, its voucher's, the delegate's."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +60,7 @@ class RunCrypto:
         self._authority = x509.load_pem_x509_certificate(identity.ca_path.read_bytes())
         self._succession = Succession.load(identity.folder)
         self._members = {*self._succession.members, *vouched}
-        self._earlier = [x509.load_pem_x509_certificate(one.encode()) for one in self._succession.authorities]
+        self._earlier = [x509.load_pem_x509_certificate(pem.encode()) for pem in self._succession.authorities]
         self._known: OrderedDict[bytes, _Certificate] = OrderedDict()
 
     def sign(self, body: bytes) -> bytes:
@@ -78,45 +84,48 @@ class RunCrypto:
 
     def certified(self, peer_id: str, credential: bytes) -> bool:
         """Return whether `credential` is a valid certificate for that peer's key and this run."""
-        known = self._certificate(credential)
-        return known is not None and known.peer_id == peer_id and known.begin <= datetime.now(UTC) <= known.end
+        verified = self._certificate(credential)
+        return (
+            verified is not None and verified.peer_id == peer_id and verified.begin <= datetime.now(UTC) <= verified.end
+        )
 
     def certified_name(self, credential: bytes) -> str | None:
         """Return the name in a valid certificate, with which the owner has invited the peer."""
-        known = self._certificate(credential)
-        return known.name if known is not None else None
+        verified = self._certificate(credential)
+        return verified.name if verified is not None else None
 
     def ticket(self, credential: bytes) -> str:
         """Return the ticket by which a valid certificate was made; empty if the run's owner has made it."""
-        known = self._certificate(credential)
-        return known.ticket if known is not None else ""
+        verified = self._certificate(credential)
+        return verified.ticket if verified is not None else ""
 
     def group(self, credential: bytes) -> str:
         """Return the site or delegate for which the run's owner lets a valid certificate count; empty for none."""
-        known = self._certificate(credential)
-        return known.group if known is not None else ""
+        verified = self._certificate(credential)
+        return verified.group if verified is not None else ""
 
     def _certificate(self, credential: bytes) -> _Certificate | None:
-        known = self._known.get(credential)
-        if known is None:
-            known = self._read(credential)
-            if known is None:
+        verified = self._known.get(credential)
+        if verified is None:
+            verified = self._read(credential)
+            if verified is None:
                 return None
-            self._known[credential] = known
+            self._known[credential] = verified
             if len(self._known) > _MAX_CACHED:
                 self._known.popitem(last=False)
-        return known
+        return verified
 
     def _read(self, credential: bytes) -> _Certificate | None:
+        """Verify a chain and return what it certifies; None if it is not valid for this run. Dates are not checked."""
         try:
             chain = read_chain(credential)
-            authority = next((one for one in self._earlier if one.subject == chain[-1].issuer), self._authority)
+            authority = next((cert for cert in self._earlier if cert.subject == chain[-1].issuer), self._authority)
             for issued, issuer in pairwise([*chain, authority]):
                 issued.verify_directly_issued_by(issuer)
-            subjects = [tuple(str(attribute.value) for attribute in one.subject) for one in chain]
+            subjects = [tuple(str(attribute.value) for attribute in cert.subject) for cert in chain]
             key = chain[0].public_key()
             ticket = ticket_of(chain[1]) if len(chain) > 1 else ""
-            constraints = [one.extensions.get_extension_for_class(x509.BasicConstraints).value for one in chain]
+            constraints = [cert.extensions.get_extension_for_class(x509.BasicConstraints).value for cert in chain]
         except CERTIFICATE_ERRORS:
             return None
         if not isinstance(key, Ed25519PublicKey) or constraints != _CONSTRAINTS[: len(chain)]:
@@ -124,17 +133,18 @@ class RunCrypto:
         if any(subject[1:] != (self._run_id,) for subject in subjects):
             return None
         name, *issuers = (subject[0] for subject in subjects)
-        if issuers != [name, name.partition("_")[0]][: len(issuers)]:  # so the name of a delegate revokes its tickets
+        # A voucher has its member's name, which begins with the delegate's. So revoking a delegate revokes its tickets.
+        if issuers != [name, name.partition("_")[0]][: len(issuers)]:
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
-        if authority != self._authority:
+        if authority != self._authority:  # signed by a club's former host
             if raw.hex() not in self._members and not self._is_seated_since(raw.hex()):
                 return None
             ticket = ticket or raw.hex()[:32]  # the former host is a guest now
         if raw.hex() == self._succession.host:
             ticket = ""
-        begin = max(one.not_valid_before_utc for one in chain)
-        end = min(one.not_valid_after_utc for one in chain)
+        begin = max(cert.not_valid_before_utc for cert in chain)
+        end = min(cert.not_valid_after_utc for cert in chain)
         return _Certificate(raw.hex(), name, begin, end, ticket, holder_of(chain))
 
     def _is_seated_since(self, peer_id: str) -> bool:

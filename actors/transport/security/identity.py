@@ -2,6 +2,9 @@
 
 The private key never leaves its folder; the owner signs only the public key. Key files have mode 0600 from the start,
 and a key that other users can read is refused.
+
+The `Owner` is the run's certificate *authority*. TLS and gossip accept a peer only if its certificates lead to that
+authority, directly or through a *voucher* or *delegate*: intermediate certificates, which `vouchers.py` explains.
 """
 
 from __future__ import annotations
@@ -113,10 +116,10 @@ class Identity:
     @property
     def expiry(self) -> datetime:
         """When the first of the installed certificates ends, in UTC. Raises OSError or ValueError without any."""
-        return min(one.not_valid_after_utc for one in x509.load_pem_x509_certificates(self.cert_path.read_bytes()))
+        return min(cert.not_valid_after_utc for cert in x509.load_pem_x509_certificates(self.cert_path.read_bytes()))
 
     def install(self, cert_pem: bytes, ca_pem: bytes) -> None:
-        """Store an invitation: a certificate, and after it that of a voucher if this has signed it.
+        """Store an invitation: this key's certificate, followed by that of the voucher that signed it, if any.
 
         Raises IdentityError if it is for another key, or does not lead to that authority.
         """
@@ -188,8 +191,8 @@ class Owner:
     ) -> bytes:
         """Return a PEM certificate for a 32-byte public key. Raises IdentityError for an invalid key or name.
 
-        levels: of certificates below this one: 1 for a voucher, 2 for a delegate.
-        group: vouchers with the same one have one share of the model together.
+        levels: how many levels of certificates may follow below this one: 1 for a voucher, 2 for a delegate.
+        group: vouchers with the same group count together toward the share of the model that one party may hold.
         holder: the site or delegate whose share counts instead. Only the owner can name one.
         """
         try:
@@ -245,20 +248,20 @@ def authority_id(ca_pem: bytes) -> str:
 
 
 def read_chain(data: bytes) -> list[x509.Certificate]:
-    """Return the one to three DER certificates that follow each other. Raises one of `CERTIFICATE_ERRORS`."""
-    found: list[x509.Certificate] = []
-    while data or not found:
-        if len(found) == 3 or data[:2] != b"\x30\x82":  # a sequence with a length of two bytes
+    """Parse one to three concatenated DER certificates. Raises one of `CERTIFICATE_ERRORS`."""
+    chain: list[x509.Certificate] = []
+    while data or not chain:
+        if len(chain) == 3 or data[:2] != b"\x30\x82":  # a sequence with a length of two bytes
             raise ValueError("not one to three certificates")
         length = 4 + int.from_bytes(data[2:4], "big")
-        found.append(x509.load_der_x509_certificate(data[:length]))
+        chain.append(x509.load_der_x509_certificate(data[:length]))
         data = data[length:]
-    return found
+    return chain
 
 
 def chain_as_der(pem: bytes) -> bytes:
     """Return PEM certificates as `read_chain` takes them."""
-    return b"".join(one.public_bytes(serialization.Encoding.DER) for one in x509.load_pem_x509_certificates(pem))
+    return b"".join(cert.public_bytes(serialization.Encoding.DER) for cert in x509.load_pem_x509_certificates(pem))
 
 
 def _self_signed(key: Ed25519PrivateKey) -> bytes:

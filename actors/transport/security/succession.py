@@ -1,5 +1,8 @@
 """What a member knows of the earlier authorities of a club whose host has changed.
 
+A club's *host* holds the key that signs its members' certificates, the *authority*. A new host has another key. TLS and
+`RunCrypto` load this file to learn which earlier authorities they still accept.
+
 Members keep the certificates that they have, so that one who was away can still reach the others and hear of the
 change. But an earlier authority's certificate counts only for the machines that have a seat in the club's log.
 """
@@ -23,7 +26,7 @@ class Succession:
     """The earlier authorities of a club, and for whom they count. It is empty unless the host has changed."""
 
     authorities: tuple[str, ...] = ()
-    """The earlier ones, in PEM."""
+    """The certificates of the earlier authorities, in PEM."""
     members: tuple[str, ...] = ()
     """The peer ids for which their certificates count."""
     host: str = ""
@@ -40,7 +43,7 @@ class Succession:
             raise IdentityError(f"{folder / FILE} is damaged; delete it, and repeat the command") from None
 
     def save(self, folder: Path, authority: str) -> None:
-        """Store it with the present authority. After a crash in between, the old one is trusted. Raises OSError."""
+        """Write this file and then `ca.pem`. After a crash in between, the old authority is trusted. Raises OSError."""
         for name, content in ((FILE, _SUCCESSION.dump_json(self)), ("ca.pem", authority.encode())):
             if not (folder / name).exists() or (folder / name).read_bytes() != content:
                 with atomic_write(folder / name, 0o644) as file:

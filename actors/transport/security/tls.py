@@ -30,8 +30,7 @@ def server_context(identity: Identity) -> ssl.SSLContext:
 
 
 def client_context(identity: Identity, *, gossip: bool = False) -> ssl.SSLContext:
-    """Return the context for dialling, for data or for gossip. Raises IdentityError without an installed
-    certificate."""
+    """Return the context for dialling, for data or gossip. Raises IdentityError without an installed certificate."""
     context = _context(identity, ssl.PROTOCOL_TLS_CLIENT)
     if gossip:
         context.set_alpn_protocols([GOSSIP])
@@ -48,7 +47,7 @@ class TlsContexts:
         self.gossip = client_context(identity, gossip=True)
 
     def reload(self) -> None:
-        """Show the installed certificate in all further handshakes."""
+        """Load the installed certificate again, so that all further handshakes present it."""
         for context in (self.server, self.client, self.gossip):
             context.load_cert_chain(self._identity.cert_path, self._identity.key_path)
 

@@ -2,7 +2,8 @@
 
 A voucher is an intermediate certificate with its private key. Its holder signs a certificate for a key of its own,
 which never leaves its machine. All keys that are certified with one voucher have its name, and count as one ticket: the
-run gives a stage to the first of them only.
+run gives a stage to the first of them only. A *delegate* is a person whom the owner lets make vouchers. A voucher's
+*group* or *holder* says with which others it counts toward the share of the model that one party may hold.
 
 Only the owner can renew a ticket, because any member could otherwise keep an expired key in the run. A revocation names
 a certificate and spreads by gossip, so it needs no decision.
@@ -41,7 +42,7 @@ from actors.transport.wire.errors import IdentityError
 
 _NAME = re.compile("[a-z][a-z0-9]{0,15}")
 SEPARATE = "separate"
-"""What a delegate's certificate has in place of a holder if its tickets do not have one share together."""
+"""Replaces the holder in a delegate's certificate if each of its tickets has a model share of its own."""
 
 
 class Delegate:
@@ -123,12 +124,12 @@ class Voucher:
 
     @property
     def expiry(self) -> datetime:
-        """When it and all certificates that it signs end, in UTC."""
+        """When the voucher expires, and with it all certificates that it signs, in UTC."""
         return self._read().not_valid_after_utc
 
     @property
     def beginning(self) -> datetime:
-        """A day before it was made, in UTC."""
+        """When the voucher became valid, which is a day before it was made, in UTC."""
         return self._read().not_valid_before_utc
 
     def check(self, authority: bytes) -> None:
@@ -156,13 +157,13 @@ class Voucher:
         subject_key = Ed25519PublicKey.from_public_bytes(identity.public_key)
         ends = datetime.now(UTC) + timedelta(days=DAYS)  # the voucher ends earlier, and can be renewed
         chain = [certificate(own.subject, subject_key, own.subject, key, ends), *read_chain(self.certificate)]
-        identity.install(b"".join(one.public_bytes(serialization.Encoding.PEM) for one in chain), ca_pem)
+        identity.install(b"".join(cert.public_bytes(serialization.Encoding.PEM) for cert in chain), ca_pem)
 
 
 def ticket_of(voucher: x509.Certificate) -> str:
-    """Return what stands for a voucher in decisions: a hash of its public key, after `group/` if it has one.
+    """Return a voucher's ticket id, as decisions name it: a hash of its public key, after `group/` if it has one.
 
-    Raises ValueError for a key or a group that `Voucher.issue` does not make: a delegate can sign anything.
+    Raises ValueError for a key or a group that `Voucher.issue` does not make, since a delegate can sign anything.
     """
     if not isinstance(key := voucher.public_key(), Ed25519PublicKey):
         raise ValueError("the voucher has no Ed25519 key")
@@ -185,7 +186,10 @@ def holder_of(chain: Sequence[x509.Certificate]) -> str:
 
 
 def _other_names(issued: x509.Certificate) -> list[str]:
-    extensions = (one.value for one in issued.extensions if isinstance(one.value, x509.SubjectAlternativeName))
+    """Return a certificate's subject alternative names, which carry its group and holder."""
+    extensions = (
+        extension.value for extension in issued.extensions if isinstance(extension.value, x509.SubjectAlternativeName)
+    )
     return [str(name.value) for names in extensions for name in names]
 
 
@@ -198,8 +202,8 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float, da
         owner: of the run.
         credential: of a participant, as the mesh has verified it.
         now: in UTC.
-        share: of the voucher's time that has to be over.
-        days: of the new certificate, if not as many. A voucher with more than half of them left is not renewed.
+        share: the fraction of the voucher's lifetime that has to be over.
+        days: another lifetime for the new certificate. A voucher with more than half of them left is not renewed.
     """
     _, *issuers = chain = read_chain(credential)
     if not issuers:
@@ -207,7 +211,9 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float, da
     voucher = issuers[0]
     made = voucher.not_valid_before_utc + CLOCK_SLACK
     lifetime = voucher.not_valid_after_utc - made
-    if now < made + share * lifetime or (days and voucher.not_valid_after_utc > now + timedelta(days / 2)):
+    if now < made + share * lifetime:
+        return None
+    if days and voucher.not_valid_after_utc > now + timedelta(days / 2):
         return None
     name, run_id = (str(attribute.value) for attribute in voucher.subject)
     days = days or min(DAYS, max(1, round(lifetime / timedelta(1))))
@@ -229,5 +235,5 @@ def install_renewal(identity: Identity, renewal: bytes) -> None:
     if new.not_valid_before_utc > datetime.now(UTC):  # it would replace a certificate that works
         begins = f"{new.not_valid_before_utc:%Y-%m-%d}"
         raise IdentityError(f"it is valid only from {begins}: the clock of this machine or of the owner's is wrong")
-    chain = b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (own, new))
+    chain = b"".join(cert.public_bytes(serialization.Encoding.PEM) for cert in (own, new))
     identity.install(chain, identity.ca_path.read_bytes())

@@ -23,4 +23,4 @@ SERIAL_CORE_S_PER_GB = 0.15
 """The part of `CORE_S_PER_GB` that holds the GIL."""
 CHUNK_CORE_S_PER_GB = 1.8
 CHUNK_SERIAL_CORE_S_PER_GB = 0.3
-"""These two are the same for averages, whose messages have 1 MiB."""
+"""The two `CHUNK_` values are the same costs for averaging, whose messages have 1 MiB."""

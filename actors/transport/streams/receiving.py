@@ -1,4 +1,9 @@
-"""Receives payloads over streams: threads decrypt each piece into its place, and a queue keeps messages in order."""
+"""Receives payloads over streams: threads decrypt each piece into its place, and a queue keeps messages in order.
+
+A *stream* is a further connection beside a link's *bulk* connection. A large message's header arrives over the bulk
+connection, and its *payload* (the tensors' bytes) in *pieces* over any of the streams. The connection calls
+`PieceReceiver.expect` for each such header, and holds messages in `Arrivals` until all earlier ones are complete.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class Payload:
     def __init__(self, nbytes: int, target: Array | None) -> None:
         self.nbytes = nbytes
         self.target = target
-        self.pieces = -(-nbytes // PIECE_BYTES)
+        self.pieces = -(-nbytes // PIECE_BYTES)  # rounded up
         self.begun: set[int] = set()
         self.missing = self.pieces
 
@@ -48,9 +53,9 @@ class Arrival:
     refusal: str
     """Why its tensors are refused; empty if they are not."""
     tensors: tuple[Array, ...] = ()
-    """Those that have followed the header."""
+    """The tensors that followed the header on the bulk connection."""
     payload: Payload | None = None
-    """What arrives over the streams instead."""
+    """The payload that arrives over the streams instead, if any."""
     specs: tuple[TensorSpec, ...] = ()
     """The tensors in that payload."""
 
@@ -122,6 +127,7 @@ class PieceReceiver:
         self._lock = threading.Lock()
         """Guards the payloads and the fields below."""
         self._payloads = 0
+        """The number of payloads whose headers have arrived, which is also the next payload's number."""
         self._incomplete: dict[int, Payload] = {}
         self._awaited: dict[int, threading.Event] = {}
         """The numbers of payloads for whose headers threads wait."""
@@ -138,7 +144,7 @@ class PieceReceiver:
         stream.start(self._receive_pieces, self._on_ended)
 
     def expect(self, nbytes: int, target: Array | None) -> Payload:
-        """The header of the next payload has arrived."""
+        """Register the next payload, whose header has arrived, and wake the threads that wait for it."""
         payload = Payload(nbytes, target)
         with self._lock:
             self._incomplete[self._payloads] = payload

@@ -1,4 +1,10 @@
-"""Cuts payloads into pieces, which the threads of the sending streams take from one queue."""
+"""Cuts payloads into pieces, which the threads of the sending streams take from one queue.
+
+A *stream* is a further connection beside a link's *bulk* connection, with a thread that encrypts and writes. The link
+calls `PieceSender.put` with the *payload* (the tensors' bytes) of each large message. A stream that is no longer needed
+is *given back*: it ends in an orderly way, so that no piece is lost. *Ordinary* messages are all but the background
+ones, such as state transfers.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +95,7 @@ class PieceSender:
         self._streams.add(stream)
         with self._changed:
             self._active.append(stream)
-        # The receiver says nothing by itself. So the stream has broken, which the attempt to give it back will show.
+        # The receiver never writes first, so a readable socket means a broken stream. Giving it back raises the error.
         stream.call_when_readable(self._give_back)
         stream.start(self._send_pieces, self._on_ended)
 
@@ -105,7 +111,8 @@ class PieceSender:
                 piece = _Piece(PIECE_HEAD.pack(self._payloads, index), parts, sum(map(len, parts)), is_background)
                 self._pieces.append(piece)
                 self.queued_bytes += piece.nbytes
-                self._ordinary_pieces += not is_background
+                if not is_background:
+                    self._ordinary_pieces += 1
                 self._changed.notify()
         self._payloads += 1
 
@@ -148,7 +155,8 @@ class PieceSender:
                 return False
             piece = self._pieces.popleft()
             self.queued_bytes -= piece.nbytes
-            self._ordinary_pieces -= not piece.is_background
+            if not piece.is_background:
+                self._ordinary_pieces -= 1
             is_drained = not (piece.is_background or self._ordinary_pieces)
         if is_drained:
             self._drained()

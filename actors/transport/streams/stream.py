@@ -1,5 +1,9 @@
 """One stream: its connection, its thread, and the pieces that it carries.
 
+A *stream* is a further connection beside a link's *bulk* connection. It carries the *payloads* (tensor bytes) of large
+messages in one direction, cut into *pieces*. `PieceSender` and `PieceReceiver` supply the work for its thread; this
+module starts the thread and reports its end to the event loop.
+
     piece    number of the payload u64 | index of the piece u32 | bytes        big endian, in two records
 
 Both ends count the payloads whose headers have passed the bulk connection. Each piece has `PIECE_BYTES`, except the

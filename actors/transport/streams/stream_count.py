@@ -1,4 +1,9 @@
-"""Decides how many streams a sender needs, from the rate at which its bytes are acknowledged."""
+"""Decides how many streams a sender needs, from the rate at which its bytes are acknowledged.
+
+One TCP connection carries at most one *window* of bytes per round trip, and the event loop encrypts on one core.
+*Streams* are further connections with a thread each, which lift both limits. The link's bulk lane reports sends and
+acknowledgements to `StreamCount`, and opens or closes streams to match `wanted`.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +27,13 @@ THREAD_BYTES_PER_S = 250e6
 KEEP_S = 30.0
 """Streams that were not needed for this long are given back. With less, they are opened anew for each step."""
 
-# After a stream has failed, none is opened for a time that doubles from the first to the second.
+# After a stream has failed, none is opened for a time that doubles between these bounds.
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 300.0
 
 
 class StreamCount:
-    """The demand of one link, in one direction. Times are seconds of any one clock.
+    """Estimates how many streams one link needs in one direction. Times are seconds of any one clock.
 
     Args:
         least: streams that it has without a need.
@@ -43,7 +48,7 @@ class StreamCount:
         self._wanted = 0
         self._trial_until = -math.inf
         self._needs: deque[tuple[float, int]] = deque()
-        """When a number of streams was useful last. The times rise and the numbers fall."""
+        """(time, streams that were useful then), for the maximum over the last `KEEP_S`. Times rise and counts fall."""
         self._busy_since: float | None = None
         self._sample_s = 0.0
         self._sample_bytes = 0
@@ -59,12 +64,12 @@ class StreamCount:
         return min(self._most, max(self._least, self._wanted))
 
     def on_sent(self, now: float) -> None:
-        """Sending a large message has begun."""
+        """Start the clock for the rate, because a large message has begun."""
         if self._busy_since is None:
             self._busy_since = now
 
     def on_acked(self, nbytes: int, now: float, round_trip_s: float, *, is_busy: bool) -> None:
-        """Messages were acknowledged. Only the time in which some were under way counts for the rate.
+        """Add acknowledged bytes to the rate sample. Only the time in which messages were under way counts.
 
         Args:
             nbytes: of these messages.
@@ -84,16 +89,16 @@ class StreamCount:
             self._sample_bytes = 0
 
     def on_delivery_rate(self, bytes_per_s: float, round_trip_s: float, now: float) -> None:
-        """The kernel has measured this in the last round trip. It shows a full window long before a message does."""
+        """Use the kernel's rate of the last round trip, which shows a full window long before a message does."""
         if bytes_per_s * round_trip_s > FULL_WINDOW_BYTES:
             self._on_rate(bytes_per_s, round_trip_s, now)
 
     def on_broken(self) -> None:
-        """The connection is gone, so nothing is under way."""
+        """Stop the clock for the rate, because the connection is gone."""
         self._busy_since = None
 
     def on_failed(self, now: float) -> None:
-        """A stream could not be opened, or broke. Several that fail together count once."""
+        """Pause the opening of streams, since one has failed. Several that fail together count once."""
         if now < self._paused_until:
             return
         if now > self._paused_until + KEEP_S:
@@ -106,6 +111,8 @@ class StreamCount:
         return now >= self._paused_until
 
     def _on_rate(self, bytes_per_s: float, round_trip_s: float, now: float) -> None:
+        """Update the demand from a measured rate: enough streams for the bytes in flight, and enough threads."""
+        # Rate times round trip is the bytes in flight.
         windows = math.ceil(bytes_per_s * round_trip_s / FULL_WINDOW_BYTES)
         threads = 0
         if bytes_per_s >= FAST_BYTES_PER_S:

@@ -1,5 +1,9 @@
 """Strict converters between Python values and plain msgpack values, built from type annotations.
 
+Messages are frozen dataclasses, and peers are not trusted. `MessageRegistry` calls `converter_for` on each message
+class, and uses the result to `pack` what it sends and `unpack` what it receives. Both check every value's type and
+size.
+
 Each field gets its converter when the message is registered. Recursive types are refused then, so the annotation bounds
 the depth of a value. A field with the metadata `omit_default` is left out while it has its default.
 """
@@ -173,25 +177,26 @@ def _enum(cls: type[enum.Enum]) -> Converter:
 
 
 def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
+    """Build the converter of a dataclass, which travels as a map of its fields. `parents` are the enclosing ones."""
     if cls in parents:
         raise TypeError(f"{cls.__name__} contains itself; messages have bounded depth")
     if not cls.__dataclass_params__.frozen:
         raise TypeError(f"{cls.__name__}: only frozen dataclasses can be messages")
     hints = typing.get_type_hints(cls)
-    inners = {f.name: converter_for(hints[f.name], (*parents, cls)) for f in fields(cls)}
-    omitted = {f.name: f.default for f in fields(cls) if f.metadata.get("omit_default")}
-    if MISSING in omitted.values():
+    converters = {f.name: converter_for(hints[f.name], (*parents, cls)) for f in fields(cls)}
+    defaults = {f.name: f.default for f in fields(cls) if f.metadata.get("omit_default")}
+    if MISSING in defaults.values():
         raise TypeError(f"{cls.__name__}: a field that is left out needs a plain default")
-    usual = inners.keys() - omitted.keys()
+    required = converters.keys() - defaults.keys()
 
     def pack(value: Any, budget: Budget) -> dict[str, Any]:
         if type(value) is not cls:
             raise _bad(cls.__name__, value)
         packed = {}
         try:
-            for name, inner in inners.items():
+            for name, inner in converters.items():
                 field = getattr(value, name)
-                if name in usual or field != omitted[name]:
+                if name in required or field != defaults[name]:
                     packed[name] = inner.pack(field, budget)
         except WireError as error:
             raise _in_field(name, error) from None
@@ -200,12 +205,12 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
     def unpack(value: Any, budget: Budget) -> Any:
         if type(value) is not dict:
             raise _bad("map", value)
-        if not usual <= value.keys() <= inners.keys():
-            wrong = sorted(str(key)[:40] for key in (value.keys() ^ usual) - omitted.keys())
+        if not required <= value.keys() <= converters.keys():
+            wrong = sorted(str(key)[:40] for key in (value.keys() ^ required) - defaults.keys())
             raise WireError("bad-field", f"{cls.__name__} has missing or unknown fields: {', '.join(wrong[:5])}")
         unpacked = {}
         try:
-            for name, inner in inners.items():
+            for name, inner in converters.items():
                 if name in value:
                     unpacked[name] = inner.unpack(value[name], budget)
         except WireError as error:

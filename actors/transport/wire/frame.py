@@ -6,6 +6,9 @@
 
 Prefix and header contain all sizes, so they are checked before memory is allocated for the payload. The
 payload of a striped frame does not follow its header: it travels over the link's parallel streams.
+
+The sender calls `build`, and `FrameParser` the `read_` functions. A *lane* is one of a link's two connections, control
+or bulk. A message's *kind* is its entry in the registry, which says its lane and how many tensors it has.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ MAGIC = b"Ts"
 DTYPES = {name: np.dtype(name).itemsize for name in ("float32", "float16", "uint16", "int8", "uint8", "int32", "int64")}
 """Allowed dtypes and their bytes per value; uint16 carries the bits of bfloat16."""
 _NAMES = {np.dtype(name): name for name in DTYPES}
-"""numpy computes the name of a dtype anew each time, in Python."""
+"""A cache, since numpy computes the name of a dtype anew each time, in Python."""
 MAX_DIMS = 8
 MAX_CONTROL_PAYLOAD = 1 << 20
 MAX_PAYLOAD = 256 << 20
@@ -36,6 +39,7 @@ _JOIN = 16 << 10
 MIN_STRIPED = 128 << 10
 """Payloads of this size use a link's streams. For smaller ones, waking a thread costs more than it saves."""
 _STRIPED_AT = 3
+"""The offset of the `striped` byte in the prefix."""
 
 assert sys.byteorder == "little", "tensors are sent as they are in memory, and the wire format is little endian"
 
@@ -100,7 +104,8 @@ def striped_head(frame: Frame) -> memoryview:
 def read_prefix(data: bytes | bytearray | memoryview, *, may_be_striped: bool = False) -> Prefix:
     """Parse the first 16 bytes of a frame. Raises WireError."""
     magic, lane, striped, header, payload = PREFIX.unpack(data)
-    if magic != MAGIC or striped > int(may_be_striped and payload > 0) or lane > 1:
+    max_striped = 1 if may_be_striped and payload > 0 else 0
+    if magic != MAGIC or striped > max_striped or lane > 1:
         raise WireError("bad-magic", f"{bytes(data[:4]).hex()} is not the start of a frame")
     if header > MAX_HEADER:
         raise WireError("oversized-header", f"a header of {header} bytes, at most {MAX_HEADER}")

@@ -1,5 +1,9 @@
 """Incremental parser for frames, without sockets. Any bytes are safe to feed.
 
+A *frame* is one message on the wire: a fixed prefix, a header, and the *payload* with its tensors' bytes (`frame.py`).
+A connection asks `feed_buffer` where to read to, calls `fed`, and gets each message through its `FrameSink`. The
+payload of a *striped* frame does not follow its header, but arrives over the link's parallel streams.
+
 Prefix and header are read into one buffer. After all checks the array for the payload is allocated, and the payload is
 read directly into it. A refused payload is read into the buffer and dropped.
 """
@@ -80,8 +84,11 @@ class FrameParser:
         self._specs: tuple[TensorSpec, ...] = ()
         self._payload: Array | None = None
         self._target = self._buffer[:0]
+        """The part of the payload's array that is still to be filled."""
         self._left = 0
+        """The payload bytes that have yet to arrive."""
         self._skip = ""
+        """Why the current payload is refused and dropped; empty if it is admitted."""
         self._stopped = False
 
     @property
@@ -161,6 +168,7 @@ class FrameParser:
         return prefix
 
     def _begin_payload(self, prefix: Prefix) -> None:
+        """Parse the header, ask the sink to admit the tensors, and take the payload bytes that are already here."""
         header = self._buffer[self._start : self._start + prefix.header]
         _, self._message, self._specs = read_header(self._registry, prefix, header)
         self.header_bytes = prefix.header

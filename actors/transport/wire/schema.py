@@ -1,4 +1,9 @@
-"""Wire messages: registered frozen dataclasses, checked field by field. Nothing is unpickled or evaluated."""
+"""The registry of message classes, which encodes messages for the wire and decodes those of peers.
+
+A message is a frozen dataclass that is registered under a name, its *kind*. It travels as a msgpack map of kind and
+body. Peers are not trusted, so each field is checked against its annotation (`fields.py`), and nothing is unpickled or
+evaluated. `frame.py` adds the tensors.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ Array = npt.NDArray[Any]
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """Type and shape of a tensor, which arrive before its values."""
+    """The dtype and shape of a tensor, which arrive before its values."""
 
     dtype: str
     """numpy name: float32, float16, uint16 (the bits of bfloat16), int8, uint8, int32 or int64."""
@@ -49,13 +49,13 @@ class Path(StrEnum):
     DIRECT = "direct"
     """One side has connected to the other one's address."""
     PUNCHED = "punched"
-    """Directly through the routers of both, which let no others in."""
+    """Directly, by NAT hole punching through the routers of both sides."""
     RELAYED = "relayed"
     """Through a third participant, or a `tessera relay`."""
 
 
 class LinkState(StrEnum):
-    """How far a link is.
+    """The state of a link, as users see it.
 
     dialing -> relayed -> direct or punched -> degraded -> broken -> lost, and back to any of the first three.
     """
@@ -95,7 +95,7 @@ class LinkInfo:
     """Time in which a tensor from the peer had arrived in part. Delays of the network do not count."""
     state: LinkState = LinkState.DIALING
     loss: float | None = None
-    """Share of the packets that were sent again, by this participant; None if the system does not say it."""
+    """The share of packets that this participant had to retransmit; None if the system does not report it."""
     bytes_per_s: float = 0.0
     """The bytes per second that were sent and received in the last seconds."""
     streams: int = 0
