@@ -1,7 +1,8 @@
 """What every engine offers to its shard. Does not import torch.
 
 The defaults are those of an engine that has one rank, and no parts of its own: a simulation's, or one that only
-generates. `StageEngine` replaces all of them. `ShardEngine` in `actors/shards/shard.py` adds the calls of a training.
+generates. `StageEngine` replaces all of them. `ShardEngine` in `actors/shards/engine_interface.py` adds the
+calls of a training.
 """
 
 from __future__ import annotations

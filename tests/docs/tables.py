@@ -27,7 +27,7 @@ LIMITS = {
     },
     "open": {
         "members up to which an admission server admits": "orchestrator/open_run/admission/seating.py:MAX_MEMBERS",
-        "seats of an open stage, with flowing rounds": "actors/steps/consensus/planned_route.py:MOST_STAGE_SEATS",
+        "seats of an open stage, with flowing rounds": "actors/steps/consensus/flow_orders.py:MOST_STAGE_SEATS",
         "machines in its queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
         "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
     },

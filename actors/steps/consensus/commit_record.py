@@ -185,7 +185,7 @@ class LocalSteps:
 
 @dataclass(frozen=True)
 class FaultEntry:
-    """What a contributor has lately cost the run; see `shared/faults.py`."""
+    """What a contributor has lately cost the run; see `shared/fault_record.py`."""
 
     peer: str
     name: str

@@ -175,7 +175,7 @@ class Decision:
     reserved: tuple[int, ...] = field(default=(), metadata=ADDED)
     """The stages that no contributor gets. With any, the run is open. It stays the same for the whole run."""
     losses: bytes = field(default=b"", metadata=ADDED)
-    """The earlier losses by which a spike is recognised, with `train.max_spike_rollbacks`; see `steering_rules.py`."""
+    """The losses by which a spike is recognised, with `train.max_spike_rollbacks` (`remembered_losses.py`)."""
     load_signs: LoadSigns = field(default=(), metadata=ADDED)
     """How the commit moves the balancing biases of a mixture of experts. It is part of the update."""
     postpones_snapshot: bool = field(default=False, metadata=ADDED)

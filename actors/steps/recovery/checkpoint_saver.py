@@ -16,8 +16,8 @@ trying its part, but others do not wait for it.
 A checkpoint's *place* is its (timeline, commit). Its *holders* are the members that had the commit when it became due.
 A `save` is the `CheckpointProgress` of one checkpoint.
 
-This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due and which ones exist, and
-`checkpoint_parts.py` who writes which part.
+This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due, `known_checkpoints.py` which
+ones exist, and `checkpoint_writers.py` who writes which part.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """Builds the commit that a leader proposes, and checks what goes into it. Pure functions.
 
 After averaging, each member sends a `ReadyToCommit`. `prepared` has these reports by peer id, and `order` is the
-`StartAveraging` that they answer. The functions have three jobs:
+`StartAveraging` that they answer. The functions have two jobs:
 
 1. `dissenters`, `disagreement` and `contradicting` compare the reports, since replicas must commit the same average.
 2. `commit_record` and `step_decision` build the proposal from them.
-3. `is_record`, `is_round` and their helpers bound its figures. Voters use them on a leader's proposal.
 
-A *closing* decision ends the run, and commits no step.
+`record_bounds.py` bounds its figures. A *closing* decision ends the run, and commits no step.
 """
 
 from __future__ import annotations

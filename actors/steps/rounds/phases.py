@@ -1,6 +1,6 @@
 """The phases of leading a slot, in any kind of round. A method handles each event and returns the next phase.
 
-`leader.py` has the diagram of the phases. `BaseWorkPhase` and `BaseAveragePhase` have what all kinds of round share,
+`leader.py` has the diagram of the phases. `work_phase.py` and `average_phase.py` have what all kinds of round share,
 and `exact_phases.py` completes them for ordinary steps. `return self.name` means that the phase goes on.
 """
 

@@ -109,7 +109,7 @@ class StepSetup(StepSections):
     gradient_layouts: tuple[GradientLayout, ...] = ()
     """The layout of the vector that each stage averages in other steps; empty: single tensors."""
     committee_size: int = COMMITTEE_SIZE
-    """Voters of a run with more members; see `committed_view.py`."""
+    """Voters of a run with more members; see `committee.py`."""
     max_links: int = 64
     """Links that a participant needs at most, however many members the run has."""
     averaging_links: int = 0
