@@ -13,7 +13,7 @@ Each folder of the core imports only those above it:
 - `direct/`: direct links, on which the ranks of one cluster exchange tensors themselves.
 - `member/`: leading, following, voting and leaving.
 
-`checks/`, `club/`, `open_run/` and `large_mesh/` are extensions, which the core never imports; see `extension.py`.
+The core never imports `checks/`, `club/`, `large_mesh/`, `local_steps/` and `open_run/`; see `extension.py`.
 
 To add a message:
 
@@ -27,10 +27,6 @@ To add a message:
    `actors/shards/shard.py` performs it, and `tests/worlds/steps/shards.py` in simulations.
 
 A wait for work times out after ten times the longest recent one of its kind, but never before 20 s (40 s with `wan`).
-
-If a replica dies in a round of local steps, its microbatches of the round are computed again, and no other replica
-loses work. In a large mesh, such a round goes on when a member is lost, except with `consensus.liars` or preference
-pairs. A validation ends a round, if validations are at least two rounds apart.
 
 A participant that leaves works until the next step begins, if its notice allows, which ends a small exact round early.
 Outside a club, a stage's last replica or last founder waits for a successor, and so does the last member with the

@@ -6,6 +6,8 @@ An extension is a folder of `actors/steps/`, which the core finds by two files a
   them can decode the same messages.
 - `step_hooks.py` has `extend(context)`, which returns an `Extension`, or None if the run does not use it. It may
   replace the context's policies (`shared/policies.py`), which no part has read at that time.
+
+Local steps attach through a third file, `round_hooks.py`; see `rounds/kind.py`.
 """
 
 from __future__ import annotations

@@ -24,13 +24,14 @@ from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import Proof
 from actors.steps.consensus.thin_decisions import thinned
+from actors.steps.local_steps.planner import LocalPlanner
 from actors.steps.member.self_report import packed_report
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
 from actors.steps.rounds.exact_averages import AveragingRounds
-from actors.steps.rounds.exact_planner import Planner, RemainingWork
+from actors.steps.rounds.exact_planner import RemainingWork
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig
 from tests.worlds.steps.world import step_setup
@@ -71,7 +72,7 @@ class LongRound:
         self.context.peers.reachable = set(assignments)
         self._reports = MemberReports(self.context)
         self._reports.reports = {peer: MemberReport(1, 0, {}, self._speed(), True, "same") for peer in assignments}
-        self._planner = Planner(self.context, self._reports)
+        self._planner = LocalPlanner(self.context, self._reports)
         lost = self._rng.sample(sorted(assignments.keys() - set(committee)), round(LOST_SHARE * members))
         self._lost_after = {peer: self._rng.randrange(1, interval) for peer in lost}
         self._registry = build_registry()

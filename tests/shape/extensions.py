@@ -14,6 +14,7 @@ EXTENSIONS = (
     "actors.sealing",
     "actors.steps.club",
     "actors.steps.large_mesh",
+    "actors.steps.local_steps",
     "actors.steps.open_run",
     "checkpoint.sealing",
     "orchestrator.audit",

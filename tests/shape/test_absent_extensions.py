@@ -45,6 +45,7 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "actors.lies",
     "actors.rounding",
     "actors.sealing",
+    "actors.steps.local_steps",
     "checkpoint.sealing",
     "orchestrator.audit",
     "orchestrator.conversations",
@@ -104,13 +105,14 @@ def test_a_run_with_trustees_is_refused_and_a_plain_one_is_not(tmp_path, no_exte
         with_trustees(sealed, None)
 
 
-def test_rounded_averages_are_refused_and_exact_ones_are_not(no_extensions):
-    exact = load(None, ["averaging.bits=32"])
-    rounded = load(None, ["averaging.bits=8"])
+@pytest.mark.parametrize("setting", ["averaging.bits", "averaging.interval"])
+def test_rounded_averages_and_local_steps_are_refused_and_exact_steps_are_not(setting, no_extensions):
+    exact = load(None, [])
+    thinned = load(None, [f"{setting}=8"])
     no_extensions()
     check_extensions(exact)
-    with pytest.raises(MissingExtensionError, match=r"averaging\.bits=8 needs an extension"):
-        check_extensions(rounded)
+    with pytest.raises(MissingExtensionError, match=f"{setting}.* needs an extension"):
+        check_extensions(thinned)
 
 
 def test_a_sealed_part_is_never_written_plain(tmp_path, no_extensions):

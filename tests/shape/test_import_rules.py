@@ -143,9 +143,9 @@ def test_a_command_starts_without_what_it_may_not_need(first: str, spared: set[s
     assert len(imported) > 20 and not spared & set(imported)
 
 
-@pytest.mark.parametrize("extension", ["checks", "club", "large_mesh", "open_run"])
+@pytest.mark.parametrize("extension", ["checks", "club", "large_mesh", "local_steps", "open_run"])
 def test_the_core_of_the_step_protocol_imports_no_extension(extension: str) -> None:
-    extensions = tuple(f"actors.steps.{name}." for name in ("checks", "club", "large_mesh", "open_run"))
+    extensions = tuple(f"actors.steps.{name}." for name in ("checks", "club", "large_mesh", "local_steps", "open_run"))
     core = [module for module in inside("actors.steps") if not f"{module.name}.".startswith(extensions)]
     assert len(core) > 50
     for module in core:

@@ -33,7 +33,7 @@ from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.kind import RoundKinds
-from actors.steps.rounds.work import PassWatch
+from actors.steps.rounds.pass_watch import PassWatch
 from actors.steps.shared.events import Computed
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message, on_timer

@@ -188,7 +188,7 @@ class RoundAverages(ABC):
         self._enter_faults()
         record = context.trust.with_faults(record)
         decision = self._completed(step_decision(context, order, reports, record, closing=closing))
-        # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
+        # `LocalProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
         if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and is_too_large(decision):
             error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"
             return AveragingOutcome(error=error, fatal=True)

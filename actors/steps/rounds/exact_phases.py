@@ -13,10 +13,9 @@ from actors.run_events.planning import NoMicrobatchDone
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.recovery.view_change import awaits_save, lets_leave
 from actors.steps.rounds.average_phase import BaseAveragePhase
 from actors.steps.rounds.exact_averages import AveragingRounds
-from actors.steps.rounds.exact_planner import Planner
+from actors.steps.rounds.exact_planner import Planner, RemainingWork
 from actors.steps.rounds.led_slot import LedSlot
 from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.rounds.work_phase import DONE_DEPTH, BaseWorkPhase
@@ -45,16 +44,8 @@ class WorkPhase(BaseWorkPhase):
             return self.name
         planner = slot.planner
         broadcast = slot.broadcast
-        if (seconds := planner.round.absence_s()) > 0:
-            context.timeouts.after(context.now, ("absence",), seconds, "")
-            return self.name
         planner.reset_double_counts(broadcast.number + 1)
-        remaining = planner.remaining()
-        if not remaining and not self._round_continues():
-            remaining = planner.repeats()
-        elif not remaining and not slot.member_reports.resetting:
-            slot.disruptions.begin_step()
-            remaining = planner.begin_step()
+        remaining = self._remaining_work()
         if not remaining and not slot.member_reports.resetting:
             is_saved = self._best_is_saved() and (not planner.closing or self._last_is_saved())
             return LeaderPhase.AVERAGE if is_saved else self.name
@@ -64,28 +55,9 @@ class WorkPhase(BaseWorkPhase):
             context.timeouts.start(context.now, ("done",), "done", text, DONE_DEPTH, times=planner.timeout_factor)
         return self.name
 
-    def _round_continues(self) -> bool:
-        """Whether another local step follows. A stop does not wait for more.
-
-        Nor does a member that could leave, except in a large round, which would then always end after one step.
-        """
-        context = self._context
-        slot = self._slot
-        progress = slot.planner.round
-        if progress.begun >= progress.length or context.peers.stopping or progress.is_repeating or progress.is_full():
-            return False
-        if self._halts.awaited_leavers or awaits_save(context, slot.admission_queue, slot.member_reports):
-            return False
-        if context.outlasts_losses or not lets_leave(context, slot.admission_queue, slot.member_reports):
-            return True
-        leaving = slot.admission_queue.leaving
-        if founders_among(context, leaving):
-            return False
-        # A contributor without work loses nothing by going at once.
-        working = [peer for peer in leaving if slot.member_reports.counted.counted.get(peer)]
-        for peer in working:
-            context.trust.enter_fault(peer, Fault.UNFINISHED)
-        return not working
+    def _remaining_work(self) -> RemainingWork:
+        """Return the microbatches that have to be completed before the average."""
+        return self._slot.planner.remaining()
 
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.

@@ -6,8 +6,6 @@ passes through its *holders*, the replicas that have or may have counted it: a r
 whereas two that both count it cost one of them all its work.
 
 A worker that joins within a step gets a share of the microbatches that still wait at their origins.
-
-*Repeats* are the microbatches of a round's earlier local steps that were lost with a member.
 """
 
 from __future__ import annotations
@@ -30,15 +28,12 @@ from actors.steps.rounds.planner import Key, RoundPlanner
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.policies import ValidationPolicy
-from actors.steps.shared.reachability import Unreachable, connected, find_route
+from actors.steps.shared.reachability import Unreachable, connected
 from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import MAX_DOUBLINGS
 
-FEW_REPEATS = 16
-"""This many repeats fit any plan. Beyond that, a plan has half as many as a step has microbatches, because their rows
-are twice as long."""
 STRAGGLER_SPEED = 0.25
 """A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
 PLAN_DELAY_S = 0.1
@@ -52,7 +47,7 @@ class RemainingWork:
     train: list[int]
     validate: list[int]
     are_repeats: bool = False
-    """Whether these are repeats from the round's complete steps, which need not pass the replicas that hold them."""
+    """Whether a round's complete local steps have lost them. They need not pass the replicas that hold them."""
 
     def __bool__(self) -> bool:
         return bool(self.train or self.validate)
@@ -105,24 +100,8 @@ class Planner(RoundPlanner):
         self.planned &= place in (-1, self.round.place)
         return RemainingWork(train, self._unvalidated())
 
-    def repeats(self) -> RemainingWork:
-        """Return as many of the microbatches that complete steps have lost as a plan can have."""
-        most = max(FEW_REPEATS, self._context.setup.num_microbatches // 2)
-        lost = self.round.lost(most)
-        routes = self._context.plan.routes
-        # They come first, since only the plan remembers who may have counted them.
-        begun = self._member_reports.counted.missing(index for (_, index), route in routes.items() if route.holders)
-        self.planned &= bool(begun) or not lost
-        return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most] if lost else [], [], are_repeats=bool(lost))
-
     def _unvalidated(self) -> list[int]:
-        count = self._validation_count
-        if len(self._validated) < count and self.round.is_local:
-            # Members may have answered late. They have taken inner steps since, so they could not validate again.
-            losses = self._context.trust.announced_losses(self._member_reports.reports, self._context.step)
-            if len(losses) == count:
-                self._validated = dict(enumerate(losses))
-        return [index for index in range(count) if index not in self._validated]
+        return [index for index in range(self._validation_count) if index not in self._validated]
 
     @property
     def _validations(self) -> ValidationPolicy:
@@ -130,27 +109,10 @@ class Planner(RoundPlanner):
         workers = [peer for stage in self._active for peer in stage if peer in self._member_reports.reports]
         return self._context.trust.validation_policy(self._choose_origins(workers), self._active)
 
-    def begin_step(self) -> RemainingWork:
-        """Turn to the next step of the round. Those that were late get work again, as they do after a commit."""
-        for worker, tokens_per_s in self._slow_workers.items():
-            self._member_reports.speed_changed(worker, tokens_per_s)
-        self._late.clear()
-        self._slow_workers.clear()
-        self._finished.clear()
-        self._planned_at.clear()
-        self._stalls = 0
-        self.planned = False
-        return RemainingWork(self.round.begin_step(), [])
-
     @property
     def is_under_way(self) -> bool:
         """Whether the last plan is still valid and unfinished, so that the leader only has to wait."""
-        # With local steps, a report may bring the validation that the plan waits for.
-        return (
-            self.planned
-            and bool(self._open)
-            and not (self.round.is_local and self._validation_count > len(self._validated))
-        )
+        return self.planned and bool(self._open)
 
     def follows_plan(self, peer: str, indices: Iterable[int]) -> bool:
         """Whether a worker has counted these microbatches on their planned routes, and no other. Notes those done."""
@@ -331,7 +293,6 @@ class Planner(RoundPlanner):
         self._active = member_reports.by_stage(workers)
         routes = self._routes(place, workers, left)
         self._planned_at[place] = context.now
-        opens_round = self.round.is_local and not (context.plan.routes or member_reports.counted.ever_counted)
         self._open = set(routes)
         chosen = {
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
@@ -348,12 +309,7 @@ class Planner(RoundPlanner):
         reset = tuple(sorted(member_reports.resetting))
         slow = context.speeds.avoided_links(context.step), dict(self._slow_workers)
         table = context.route_table(routes)
-        if self.round.is_local:
-            validated = () if left.validate else tuple(self._losses())
-            table = replace(table, losses=tuple(self.round.losses), validated=validated)
-        if left.are_repeats:
-            table = replace(table, first=(self.round.begun - 1) * context.setup.num_microbatches)
-        order = Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
+        order = Plan(*place, context.step, table, tuple(workers), reset, *slow)
         return replace(order, drops_averages=member_reports.attempts.are_wrong)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
@@ -361,7 +317,7 @@ class Planner(RoundPlanner):
         context = self._context
         member_reports = self._member_reports
         old_routes = self._context.plan.routes
-        stages = self._averaging_workers() if left.are_repeats else self._active
+        stages = self._workers_for(left)
         choice = context.mesh.route_choice(
             stages,
             self._choose_origins(workers),
@@ -383,7 +339,7 @@ class Planner(RoundPlanner):
             and avoided.isdisjoint(route.replicas)
             and self._continues(key, route, able, choice.unreachable)
         }
-        queued = self._queued_behind(kept) if self._shares_with_newcomers(workers, left) else set()
+        queued = self._queued_behind(kept) if self._shares_with_newcomers(workers) else set()
         kept = {key: route for key, route in kept.items() if key not in queued}
         for route in kept.values():
             choice.take(route.origin, route.replicas)
@@ -392,23 +348,29 @@ class Planner(RoundPlanner):
         for key in self._overdue & old_routes.keys():
             if key[0] is Purpose.VALIDATE:
                 self._validations.missed(old_routes[key])
-        if left.are_repeats:
-            chosen = self._shared_routes(place, choice, new)
-        else:
-            nobody = ("",) * context.setup.stages
-            holders = {key: nobody if key in queued else self._holders(key) for key in new}
-            chosen = {key: PlannedRoute(place, *choice.choose(key[1], holders[key])) for key in new}
+        chosen = self._new_routes(place, choice, new, left, queued)
         return {key: kept[key] if key in kept else chosen[key] for key in keys}
 
-    def _shares_with_newcomers(self, workers: list[str], left: RemainingWork) -> bool:
+    def _workers_for(self, left: RemainingWork) -> list[list[str]]:
+        """Return the workers of each stage that may get these microbatches."""
+        return self._active
+
+    def _new_routes(
+        self, place: PlanNumber, choice: RouteChoice, keys: list[Key], left: RemainingWork, queued: set[Key]
+    ) -> dict[Key, PlannedRoute]:
+        """Return routes through the holders of these microbatches. Those that are still `queued` have none."""
+        nobody = ("",) * self._context.setup.stages
+        holders = {key: nobody if key in queued else self._holders(key) for key in keys}
+        return {key: PlannedRoute(place, *choice.choose(key[1], holders[key])) for key in keys}
+
+    def _shares_with_newcomers(self, workers: list[str]) -> bool:
         """Whether a worker has come since the last plan, and gets a share of the step under way.
 
         That needs a cluster's fast network, on which the leader knows how far each origin is.
         """
         context = self._context
-        is_plain_step = not (self.round.is_local or left.are_repeats or self._member_reports.resets)
         is_up_to_date = context.setup.is_supervised and not context.mesh.rules.report_delay
-        return is_plain_step and is_up_to_date and not context.plan.workers.issuperset(workers)
+        return not self._member_reports.resets and is_up_to_date and not context.plan.workers.issuperset(workers)
 
     def _queued_behind(self, routes: Mapping[Key, PlannedRoute]) -> set[Key]:
         """Return the training microbatches that their origins will not have started when the next plan reaches them.
@@ -440,28 +402,6 @@ class Planner(RoundPlanner):
         readers = [peer for peer in workers if reports.reports[peer].data_ok]
         return founders_among(self._context, origins) or founders_among(self._context, readers) or origins
 
-    def _shared_routes(self, place: PlanNumber, choice: RouteChoice, keys: list[Key]) -> dict[Key, PlannedRoute]:
-        """Return routes for repeats. They go to the lanes in turn, although a lost member's are all of one lane."""
-        routes = {}
-        for turn, (_, series) in enumerate(groupby(keys, lambda key: self.round.series_of(key[1]))):
-            before: Route = ("",) * self._context.setup.stages
-            for key in series:
-                known = self._member_reports.counted.holders(key[1])
-                wanted = zip(known, self._holders(key), before, strict=True)
-                origin, before = choice.choose(turn, tuple("" if has else may or last for has, may, last in wanted))
-                holders = tuple(has or new for has, new in zip(known, before, strict=True))
-                routes[key] = PlannedRoute(place, origin, before, holders)
-        return routes
-
-    def _averaging_workers(self) -> list[list[str]]:
-        """Return the workers of each stage without those whose work would make it begin its average anew."""
-        reports = self._member_reports
-        stages = [
-            taking_part if set(taking_part := reports.attempts.taking_part(stage)) - self.lateness.keys() else stage
-            for stage in self._active
-        ]
-        return stages if find_route(stages, reports.unreachable) else self._active
-
     def _slow_links(self) -> dict[str, set[str]]:
         """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
         context = self._context
@@ -483,18 +423,18 @@ class Planner(RoundPlanner):
 
     def _holders(self, key: Key) -> Route:
         """Return the replica of each stage that has counted a microbatch, or may have; empty strings where none has."""
-        nothing = ("",) * self._context.setup.stages
-        before = self._context.plan.routes.get(key)
         if key[0] is Purpose.VALIDATE:
-            return self._validations.wanted(key[1]) or nothing
-        counted = self._member_reports.counted
-        possible = [peer if peer not in counted.interrupted else "" for peer in before.credited] if before else nothing
-        # A replica that was interrupted may still have it, and would lose its round by a double count.
-        if self.round.is_local:
-            former = [peer for peer, indices in counted.formerly.items() if key[1] in indices]
-            able = [peer for peer in (*former, *(before.credited if before else ())) if peer in counted.workers]
-            possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
-        return tuple(known or maybe for known, maybe in zip(counted.holders(key[1]), possible, strict=True))
+            return self._validations.wanted(key[1]) or ("",) * self._context.setup.stages
+        holders = zip(self._member_reports.counted.holders(key[1]), self._possible_holders(key), strict=True)
+        return tuple(known or possible for known, possible in holders)
+
+    def _possible_holders(self, key: Key) -> Route:
+        """Return the replicas that may have counted a training microbatch on its last route."""
+        before = self._context.plan.routes.get(key)
+        if before is None:
+            return ("",) * self._context.setup.stages
+        interrupted = self._member_reports.counted.interrupted
+        return tuple("" if peer in interrupted else peer for peer in before.credited)
 
 
 # The plan that a new leader continues, from the rows that members hold of it.

@@ -14,11 +14,13 @@ from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.exact_averages import AveragingRounds
 from actors.steps.rounds.exact_phases import AveragePhase, ExactSlot, WorkPhase
 from actors.steps.rounds.exact_planner import Planner
+from actors.steps.rounds.exact_work import ExactWork
 from actors.steps.rounds.led_slot import LedSlot
 from actors.steps.rounds.part_rules import ExactPartRules, PartRules, Replica
 from actors.steps.rounds.phases import Phase
-from actors.steps.rounds.work import ExactWork, RoundWork, Worker
+from actors.steps.rounds.work import RoundWork, Worker
 from actors.steps.shared.step_state import StepContext
+from sharding.extensions import Hook
 
 
 class RoundKind(ABC):
@@ -111,16 +113,20 @@ class RoundKind(ABC):
 
 
 class ExactRounds(RoundKind):
-    """Single steps, and rounds that wait for every microbatch."""
+    """Rounds that wait for every microbatch. Here they have one step, and `local_steps/` makes them longer."""
 
     outlasts_convictions = False
 
     def slot(self, admission_queue: AdmissionQueue) -> LedSlot:
         reports = MemberReports(self._context)
-        planner = Planner(self._context, reports)
+        planner = self.planner(reports)
         slot = ExactSlot(self._context, admission_queue, reports, planner, AveragingRounds(self._context, reports))
         reports.excluded |= slot.without_work  # the average would wait for them
         return slot
+
+    def planner(self, reports: MemberReports) -> Planner:
+        """Return the planner for the step under way."""
+        return Planner(self._context, reports)
 
     def work_phase(self, slot: LedSlot, saver: CheckpointSaver) -> Phase:
         return WorkPhase(slot, saver)
@@ -139,12 +145,7 @@ class ExactRounds(RoundKind):
         return ExactPartRules(self._context, replica)
 
     def fits(self, order: StartAveraging) -> bool:
-        if order.gaps:
-            return False
-        if order.absent is not None:  # it sees only its own microbatches, and signs the length instead
-            return self._context.cuts_orders
-        count = order.length * self._context.setup.num_microbatches
-        return all(sum(len(order.work.get(peer, ())) for peer in group) == count for group in order.groups.values())
+        return False
 
     def ends_averages(self, plan: Plan) -> bool:
         return plan.drops_averages
@@ -169,6 +170,9 @@ class ExactRounds(RoundKind):
         return self._context.setup.min_timeout_s
 
 
+_LOCAL_ROUNDS: Hook[type[ExactRounds]] = Hook("actors.steps", "round_hooks", "LocalRounds")
+
+
 class RoundKinds:
     """Exact rounds, and the kinds that extensions add.
 
@@ -176,7 +180,9 @@ class RoundKinds:
     """
 
     def __init__(self, context: StepContext, added: Sequence[RoundKind] = ()) -> None:
-        self.exact = ExactRounds(context)
+        has_local_steps = context.setup.averaging.has_local_steps  # `tessera set` cannot change that
+        exact_class = _LOCAL_ROUNDS.require("averaging.interval above 1") if has_local_steps else ExactRounds
+        self.exact = exact_class(context)
         self.all: tuple[RoundKind, ...] = (self.exact, *added)
 
     @property

@@ -270,11 +270,10 @@ class LedSlot:
         """Whether the run stops without another commit. Complete local steps are committed first, if they can be."""
         context = self.context
         reports = self.member_reports
-        progress = self.planner.round
         if not context.peers.stopping:
             return False
         has_halted = self.paused is not None and self.paused.reason is PauseReason.STOPPING
-        if has_halted or not (progress.is_local and progress.losses) or context.now >= context.times.round_ends_by:
+        if has_halted or not self.planner.round.losses or context.now >= context.times.round_ends_by:
             return True
         return bool(reports.missing_stages()) or not (reports.origins() and reports.has_route)
 
@@ -282,10 +281,7 @@ class LedSlot:
     def saves_for_leaver(self) -> bool:
         """Whether the step is given up for a last replica whose node goes. Complete local steps are committed first."""
         context = self.context
-        progress = self.planner.round
-        if not awaits_save(context, self.admission_queue, self.member_reports) or (
-            progress.is_local and progress.losses
-        ):
+        if not awaits_save(context, self.admission_queue, self.member_reports) or self.planner.round.losses:
             return False
         return context.now < self.saving_ends_by
 

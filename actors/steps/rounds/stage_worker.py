@@ -22,7 +22,8 @@ from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, Mi
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.rounds.kind import RoundKinds
-from actors.steps.rounds.work import PassWatch, RoundWork
+from actors.steps.rounds.pass_watch import PassWatch
+from actors.steps.rounds.work import RoundWork
 from actors.steps.shared.effects import Discard
 from actors.steps.shared.endpoints import has_handle
 from actors.steps.shared.events import Computed

@@ -110,6 +110,8 @@ class RunExtension:
 RUN_EXTENSIONS: Hook[RunExtension] = Hook("orchestrator", "driver_hooks", "EXTENSION")
 _PARTICIPANT_SETTINGS: Hook[tuple[str, ...]] = Hook("actors", "site_hooks", "SETTINGS")
 """Those of `EXTENSION_SETTINGS` that an extension carries out which has no folder in `orchestrator/`."""
+_LOCAL_ROUNDS: Hook[type] = Hook("actors.steps", "round_hooks", "LocalRounds")
+"""What each participant of a run with local steps is going to ask for."""
 
 
 def check_extensions(config: RunConfig) -> None:
@@ -121,6 +123,8 @@ def check_extensions(config: RunConfig) -> None:
             raise MissingExtensionError.needed_by(name)
     if config.averaging.bits < EXACT_BITS:
         rounding_to(config.averaging.bits)
+    if config.averaging.has_local_steps:
+        _LOCAL_ROUNDS.require("averaging.interval above 1")
 
 
 def kind_of_site(config: RunConfig) -> SiteKind:

@@ -19,6 +19,8 @@ from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.packed_work import added_bytes
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.local_steps.planner import LocalRoundPlanner
+from actors.steps.local_steps.progress import FULL, SURELY_FITS
 from actors.steps.open_run.flowing.blame import Blame
 from actors.steps.open_run.flowing.events import ValidationSkipped
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
@@ -28,7 +30,7 @@ from actors.steps.open_run.trust.validations import Validations
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
-from actors.steps.rounds.planner import FULL, SURELY_FITS, Key, RoundPlanner
+from actors.steps.rounds.planner import Key
 from actors.steps.shared.carried_speeds import memory_limits, stage_time, trip_times
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
@@ -65,7 +67,7 @@ LEAST_USE = 0.15
 """The lab's cards fill a stage up to `HEADROOM` times the slowest one, but use this share of their speed at least."""
 
 
-class FlowPlanner(RoundPlanner):
+class FlowPlanner(LocalRoundPlanner):
     """Plans one slot of a flowing round. What outlasts the slot is in `memory`.
 
     `review` has to be called after each change of the workers, before anything is planned.

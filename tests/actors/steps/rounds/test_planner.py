@@ -14,6 +14,7 @@ from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.exact_planner import Planner, RemainingWork
+from actors.steps.rounds.kind import RoundKinds
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext
 from sharding.config import AveragingConfig
@@ -65,7 +66,7 @@ def test_the_order_to_average_has_a_local_rounds_validation_if_no_plan_has_had_i
     decision = decision_of(MEMBERS, step=4)
     averaging = AveragingConfig(interval=interval)
     context = context_of(decision, validate_every=1, validation_microbatches=1, averaging=averaging)
-    planner = Planner(context, survey_of(context, **{peer: report_of(held=4) for peer in "abcd"}))
+    planner = RoundKinds(context).exact.planner(survey_of(context, **{peer: report_of(held=4) for peer in "abcd"}))
     planner.completed(done(0, "c", purpose=Purpose.VALIDATE, loss=3.0))
     context.plan.validated = in_plan
     assert planner.unannounced_losses == wanted

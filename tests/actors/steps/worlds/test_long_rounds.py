@@ -9,8 +9,8 @@ import pytest
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import StepProfile
+from actors.steps.local_steps import progress
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds import planner
 from actors.steps.shared import effects
 from tests.actors.steps.worlds.test_rounds import RoundWorld
 from tests.effort import some_seeds
@@ -47,8 +47,8 @@ def test_a_new_leader_continues_a_round_from_packed_reports_and_each_microbatch_
 
 
 def test_a_round_ends_early_when_its_routes_fill_their_room(monkeypatch):
-    monkeypatch.setattr(planner, "SURELY_FITS", 0)
-    monkeypatch.setattr(planner, "FULL", 40 / 2**20)
+    monkeypatch.setattr(progress, "SURELY_FITS", 0)
+    monkeypatch.setattr(progress, "FULL", 40 / 2**20)
     world = RoundWorld(1, [2, 2], steps=8)
     assert world.settle(600) == ""
     assert len(world.rounds) > 1 and world.rounds[-1][1] == 8
