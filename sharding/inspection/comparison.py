@@ -1,5 +1,9 @@
 """Compares the stages of a tiny copy with transformers' whole model, so that no run is wrong without saying so.
 
+Only one tensor travels between stages, and not every model of transformers works that way. So `inspection.py` has a
+*tiny copy* (a narrow model with random weights) computed both whole and in stages. `Comparison.behaviour` refuses the
+model if logits or gradients differ, and finds out what else the stages can do, such as caching and packing.
+
 The copy is cut after every layer. So the result holds for each layout, also for one that a run takes at a resume.
 
 Legend: B batch, T tokens.
@@ -60,7 +64,7 @@ class Comparison:
             stage = build_stage(model, spec, 0, values=lambda name, _: value_in(files, self._architecture, name))
             assert isinstance(stage, GenericStage)
             self._stages.append(stage)
-        self._chain = [(one, range(int(layer), int(layer) + 1)) for one in self._stages for layer in one.layers]
+        self._chain = [(stage, range(int(layer), int(layer) + 1)) for stage in self._stages for layer in stage.layers]
         self._generator = torch.Generator().manual_seed(0)
         self._ids_BT = torch.randint(min(64, model.vocab_size), (2, TOKENS), generator=self._generator)
 
@@ -111,7 +115,7 @@ class Comparison:
     def _unreached(self) -> dict[str, nn.Parameter]:
         """Return the parameters of the whole model to which the backward pass has given no gradient."""
         path = self._architecture.layers_path
-        ends = {one.path for one in (*self._architecture.first, *self._architecture.last)}
+        ends = {tensor.path for tensor in (*self._architecture.first, *self._architecture.last)}
         return {
             name: parameter
             for name, parameter in self._whole.named_parameters()
@@ -122,20 +126,22 @@ class Comparison:
     def _modules_of(self, unreached: Mapping[str, nn.Parameter]) -> tuple[str, ...]:
         """Return the paths of the largest modules that have only such parameters, without the numbers of layers."""
         others = {name for name, _ in self._whole.named_parameters()} - unreached.keys()
-        found = set()
+        modules = set()
         for name in unreached:
             paths = accumulate(name.split("."), "{}.{}".format)
             largest = next(path for path in paths if not any(other.startswith(f"{path}.") for other in others))
-            found.add(re.sub(rf"^{re.escape(self._architecture.layers_path)}\.\d+\.", "", largest))
-        return tuple(sorted(found))
+            modules.add(re.sub(rf"^{re.escape(self._architecture.layers_path)}\.\d+\.", "", largest))
+        return tuple(sorted(modules))
 
     def _matter(self, unreached: Mapping[str, nn.Parameter], wanted: Tensor) -> bool:
-        """Whether other values of these parameters give other logits."""
+        """Whether the `unreached` parameters matter, that is, whether other values of them give other logits."""
         if not unreached:
             return False
-        others = {name: torch.randn(one.shape, generator=self._generator) for name, one in unreached.items()}
-        given = {"input_ids": self._ids_BT, "use_cache": False}
-        return not is_near(functional_call(self._whole, others, (), given).logits, wanted)
+        others = {
+            name: torch.randn(parameter.shape, generator=self._generator) for name, parameter in unreached.items()
+        }
+        inputs = {"input_ids": self._ids_BT, "use_cache": False}
+        return not is_near(functional_call(self._whole, others, (), inputs).logits, wanted)
 
     def check_initial_values(self) -> None:
         """Raise UnfitModelError unless transformers can initialise each tensor on its own."""
@@ -160,7 +166,10 @@ class Comparison:
         return logits.detach() * (torch.nan if gradient_1TD[0, :TOKENS].any() else 1)
 
     def _check_lengths(self, wanted: Tensor) -> None:
-        """Give the last token a far position, which stands for a long text. Raises UnfitModelError."""
+        """Raise UnfitModelError if the positions depend on a text's length in a way that the stages do not follow.
+
+        The last token gets a far position, which stands for a long text.
+        """
 
         def reaching(length: int) -> tuple[Tensor, Tensor | None]:
             positions_BT = torch.tensor([*range(TOKENS - 1), max(length, TOKENS) - 1]).repeat(len(self._ids_BT), 1)
@@ -181,6 +190,7 @@ class Comparison:
                 raise UnfitModelError(f"beyond {self._switch.length:,} tokens, its stages give other logits")
 
     def _logits(self, ids_BT: Tensor, caches: Sequence[StageCache] = (), context: PassContext | None = None) -> Tensor:
+        """Return the logits of the chain, which computes one layer at a time as if each were a stage."""
         x = ids_BT
         context = replace(context or PassContext(), ids=ids_BT)
         for stage, layers in self._chain:
@@ -201,28 +211,30 @@ class Comparison:
 
         recorders = [WeightGradients(stage, add, at_once=True) for stage in self._stages]
         try:
-            found = self._logits(self._ids_BT)
+            logits = self._logits(self._ids_BT)
         except Exception as error:
             reason = f"its layers fail when they are on different stages ({first_line(error)})"
             raise UnfitModelError(f"{reason}, as layers do that share keys and values") from error
-        if not is_near(found, wanted):
+        if not is_near(logits, wanted):
             raise UnfitModelError("its layers pass on more than one tensor: cut into stages, it gives other logits")
         direction = torch.randn(wanted.shape, generator=self._generator)
         with ExitStack() as stack:
             for recorder in recorders:
                 stack.enter_context(recorder.recording((0, 0)))
-            torch.autograd.backward(((found + wanted) * direction).sum())
+            torch.autograd.backward(((logits + wanted) * direction).sum())
         for stage, recorder in zip(self._stages, recorders, strict=True):
-            others = ((name, one.grad) for name, one in stage.named_parameters() if name not in recorder)
+            others = ((name, param.grad) for name, param in stage.named_parameters() if name not in recorder)
             gradients |= {name: gradient for name, gradient in others if gradient is not None}
         expected = dict(self._whole_gradients())
-        floor = 1e-3 * max(float(one.abs().max()) for one in expected.values())  # some are zero but for rounding
-        for name, one in expected.items():
-            if not is_near(gradients.get(name, 0 * one), one, 10 * TOLERANCE, floor):
+        floor = 1e-3 * max(
+            float(gradient.abs().max()) for gradient in expected.values()
+        )  # some are zero but for rounding
+        for name, gradient in expected.items():
+            if not is_near(gradients.get(name, 0 * gradient), gradient, 10 * TOLERANCE, floor):
                 raise UnfitModelError(f"cut into stages, it gives another gradient of {name}")
 
     def _whole_gradients(self) -> Iterator[tuple[str, Tensor]]:
-        own = {name: one.grad for name, one in self._whole.named_parameters() if one.grad is not None}
+        own = {name: parameter.grad for name, parameter in self._whole.named_parameters() if parameter.grad is not None}
         files = saved_tensors(self._whole, own)
         for name, _ in (pair for stage in self._stages for pair in stage.named_parameters()):
             tensor, place = self._architecture.find(name)
@@ -237,11 +249,13 @@ class Comparison:
         return self._logits(ids_BT, caches, PassContext(positions=positions_BT))
 
     def _decoded(self, sizes: list[int], *, needs_positions: bool) -> Tensor:
+        """Return the logits of the texts when they pass through the caches in pieces of these sizes."""
         caches = self._caches()
         pieces = torch.split(self._ids_BT, sizes, 1)
         return torch.cat([self._continued(piece, caches, needs_positions) for piece in pieces], 1)
 
     def _rolled_back(self, *, needs_positions: bool) -> Tensor:
+        """Return the third token's logits after the caches were filled, and then cut back to two tokens."""
         caches = self._caches()
         self._continued(self._ids_BT, caches, needs_positions)
         for cache in caches:
@@ -255,7 +269,8 @@ class Comparison:
         for stage, layers in self._chain:
             without = stage.through(layers, x)
             x = stage.through(layers, x, None, PassContext(ids=self._ids_BT))
-            count = count if torch.equal(without, x) else layers.stop
+            if not torch.equal(without, x):
+                count = layers.stop
         return count
 
 
@@ -265,7 +280,7 @@ def _counted_inputs(layers: Iterable[nn.Module]) -> Iterator[list[int]]:
     counts: list[int] = []
 
     def count(_: nn.Module, *given: Any) -> None:
-        counts.append(sum(isinstance(one, Tensor) for one in tree_leaves(given)))
+        counts.append(sum(isinstance(tensor, Tensor) for tensor in tree_leaves(given)))
 
     with ExitStack() as stack:
         for layer in layers:
@@ -280,6 +295,7 @@ def value_in(files: Mapping[str, Tensor], architecture: Architecture, name: str)
 
 
 def _gives(compute: Callable[[], Tensor], wanted: Tensor) -> bool:
+    """Whether `compute` returns values near `wanted` without raising."""
     try:
         return is_near(compute(), wanted)
     except Exception:  # a model that cannot do something fails in its own way

@@ -1,7 +1,9 @@
 """Finds out whether context parallel ranks can divide the rows of a model of transformers, from its tiny copy.
 
-They can if tokens meet only in the attention interface, and if nothing else counts tokens from the first one that it
-gets. No list of families says so. One process plays all ranks, one after the other, which a causal model allows.
+With context parallelism, each rank computes a part of a row's tokens (its *share*). That works if tokens meet only in
+transformers' attention interface, and if no other code numbers the tokens from the first one that it gets. No list of
+families says so, so `splits_tokens` tries it on the *tiny copy*, a narrow model with random weights (`tiny_copy.py`).
+One process plays all ranks, one after the other, which a causal model allows.
 
 Legend: B batch, T all tokens of a row, t those of a rank, N query heads, K key/value heads, H head size.
 """
@@ -40,7 +42,8 @@ from sharding.plan.token_split import even_ranges
 RANKS = 2
 FIRST_RANK = RankGroup(0, (1.0,) * RANKS)
 TOKENS = 27
-"""The ranks' shares of it are unlike the other sizes of a tiny copy, and the copy's table of positions is longer."""
+"""The length of a row. The ranks' shares of it differ from all other sizes of a tiny copy, and it fits into the copy's
+table of positions."""
 DOCUMENTS = ((5, 16, 6), (27,))
 """The lengths in each row. One document crosses from the first rank to the second."""
 
@@ -56,17 +59,17 @@ class _PlayedShare(TokenShare):
     def attend(
         self, attend: Attend, q_BNtH: Tensor, k_BKtH: Tensor, v_BKtH: Tensor, kv_head_of: Sequence[int] | None = None
     ) -> Tensor:
-        given = self.earlier[next(self.calls)]
-        given.append((q_BNtH, k_BKtH, v_BKtH))
+        so_far = self.earlier[next(self.calls)]
+        so_far.append((q_BNtH, k_BKtH, v_BKtH))
         later = (0, 0, 0, self.total - self.own.stop)
-        q_BNTH, k_BKTH, v_BKTH = (nn.functional.pad(torch.cat(xs, 2), later) for xs in zip(*given, strict=True))
+        q_BNTH, k_BKTH, v_BKTH = (nn.functional.pad(torch.cat(xs, 2), later) for xs in zip(*so_far, strict=True))
         heads = q_BNTH.shape[1]
-        read = [head * k_BKTH.shape[1] // heads for head in range(heads)]
+        kv_of_head = [head * k_BKTH.shape[1] // heads for head in range(heads)]
         outputs = []
         for own in filter(None, even_ranges(heads, RANKS)):
-            kv = slice(read[own[0]], read[own[-1]] + 1)
+            kv = slice(kv_of_head[own[0]], kv_of_head[own[-1]] + 1)
             q_BnTH = q_BNTH[:, own.start : own.stop]
-            outputs.append(attend_to_heads(attend, q_BnTH, k_BKTH[:, kv], v_BKTH[:, kv], own, read))
+            outputs.append(attend_to_heads(attend, q_BnTH, k_BKTH[:, kv], v_BKTH[:, kv], own, kv_of_head))
         return self.cut(torch.cat(outputs, 1).transpose(1, 2)).contiguous()
 
 
@@ -114,6 +117,7 @@ def splits_tokens(architecture: Architecture, copy: TinyCopy | None = None) -> b
 
 
 def _is_same(copy: TinyCopy, *, packs: bool) -> bool:
+    """Whether divided rows give the undivided logits, with `packs` also packed ones, and tokens stay apart."""
     files = saved_tensors(copy.model)
     inspected = Inspected(copy.config, files, copy.returns)
     architecture = inspected.architecture
@@ -141,7 +145,11 @@ def _divided(stage: StageModule, ids_BT: Tensor, context: PassContext) -> Tensor
 
 
 def _keeps_tokens_apart(stage: StageModule, ids_BT: Tensor) -> bool:
-    """A narrow recurrent layer may pass on too little for the logits to show it, but its gradient is not zero."""
+    """Whether no layer mixes tokens outside attention, or numbers them by itself.
+
+    With attention replaced by one that mixes nothing, the last token's logits must have no gradient for earlier tokens.
+    A narrow recurrent layer may pass on too little for the logits to show it, but its gradient is not zero.
+    """
     assert stage.embedding is not None
     share = _UnmixedShare(FIRST_RANK, TOKENS)
     counted = _CountedTokens(len(share.own))

@@ -1,4 +1,10 @@
-"""Describes a model by watching one pass of it, in which its layers do nothing and its weights have no memory."""
+"""Describes a model by watching one pass of it, in which its layers do nothing and its weights have no memory.
+
+To cut any model of transformers into stages, Tessera needs its `Architecture`: the tensors that are used before the
+first layer and after the last one (the *ends*), the *kinds* of layers (those with the same tensors), and what the model
+does to its logits. `Inspected` finds that without knowing the model's family. It runs the model's own code in a
+`Shell`, which intercepts the layers, the embedding and the head.
+"""
 
 from __future__ import annotations
 
@@ -33,19 +39,21 @@ TRIED_LOGITS = (2.0**-20, 2.0**40, 1.0, -8.0, 16.0, 64.0)
 
 
 class _Watch(TorchFunctionMode):
-    """Notes after how many layers each of some tensors is computed with."""
+    """Records, for each of `tensors`, how many layers had been called whenever it was used in a computation."""
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
-        self._names = {id(one): name for name, one in tensors.items()}
+        self._names = {id(tensor): name for name, tensor in tensors.items()}
         self.calls: list[LayerCall] = []
         self.uses: dict[str, set[int]] = {}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        for one in tree_leaves((args, kwargs)) if isinstance(result, Tensor | tuple) else ():
-            if id(one) in self._names and not isinstance(result, torch.Size):
-                self.uses.setdefault(self._names[id(one)], set()).add(len(self.calls))
+        if not isinstance(result, Tensor | tuple) or isinstance(result, torch.Size):
+            return result  # asking for a shape or a dtype is no use of the values
+        for argument in tree_leaves((args, kwargs)):
+            if id(argument) in self._names:
+                self.uses.setdefault(self._names[id(argument)], set()).add(len(self.calls))
         return result
 
     def layer(self, call: LayerCall) -> Tensor:
@@ -82,7 +90,7 @@ class Inspected:
         watch, logits = self._watched_pass()
         first, last = self._ends(watch.uses)
         kinds, layers = self._kinds()
-        unused = set(self._outside) - {one.path for one in first + last}
+        unused = set(self._outside) - {tensor.path for tensor in first + last}
         self.architecture = Architecture(
             plain_config(config) | balance_switch(config),
             self._path,
@@ -100,7 +108,7 @@ class Inspected:
         """Return the values of `ModelConfig` that any architecture has."""
         text = self._shell.model.config.get_text_config()
         shown = {ours: vars(text).get(text.attribute_map.get(theirs, theirs)) for ours, theirs in SHOWN.items()}
-        return {name: one if isinstance(one, int) and one > 0 else 1 for name, one in shown.items()} | {
+        return {name: value if isinstance(value, int) and value > 0 else 1 for name, value in shown.items()} | {
             "vocab_size": self.architecture.first[0].shape[0],
             "hidden_size": text.hidden_size,
             "num_layers": len(self._shell.layers),
@@ -110,12 +118,16 @@ class Inspected:
         }
 
     def _watched_pass(self) -> tuple[_Watch, Tensor]:
+        """Run the model with layers that return their input and a head that returns `TRIED_LOGITS`.
+
+        Return what was watched, and the model's logits.
+        """
         table = self._outside[f"{self._embedding}.weight"]
         head = self._outside[f"{self._head}.weight"]
         if table.shape != head.shape:
             raise UnfitModelError("its embedding and its head have different shapes")
-        for one in self._shell.model.parameters():
-            one.requires_grad_(one.is_floating_point())
+        for tensor in self._shell.model.parameters():
+            tensor.requires_grad_(tensor.is_floating_point())
         tried = torch.tensor(TRIED_LOGITS).view(BATCH, TOKENS, 1).repeat(1, 1, len(head))
         with torch.enable_grad(), _Watch(self._outside) as watch:
             logits = self._shell.run(
@@ -127,7 +139,7 @@ class Inspected:
         if [call.layer for call in watch.calls] != list(range(len(self._shell.layers))):
             raise UnfitModelError("it does not run each of its layers once, one after the other")
         others = tree_leaves([(call.args, call.kwargs) for call in watch.calls])
-        if any(isinstance(one, Tensor) and one.requires_grad for one in others):
+        if any(isinstance(tensor, Tensor) and tensor.requires_grad for tensor in others):
             raise UnfitModelError(
                 "its layers need a second tensor from the first stage, such as per-layer embeddings, and only one "
                 "travels between stages"
@@ -135,6 +147,7 @@ class Inspected:
         return watch, logits.detach().flatten(0, 1)
 
     def _ends(self, uses: Mapping[str, set[int]]) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
+        """Return the tensors of the first stage and of the last, given after how many layers each is used."""
         first = [self._end(f"{self._embedding}.weight", "embedding.weight")]
         last = []
         of_head = {f"{self._head}.{kind}": f"head.{kind}" for kind in ("weight", "bias")}
@@ -151,9 +164,10 @@ class Inspected:
         return tuple(first), (*last, *(self._end(*pair) for pair in of_head.items() if pair[0] in self._outside))
 
     def _end(self, name: str, alias: str) -> TensorSpec:
+        """Describe a tensor outside the layers. `alias` is its name in a stage."""
         is_shared = self.is_tied and alias in ("embedding.weight", "head.weight")
         tables = (f"{self._embedding}.weight", f"{self._head}.weight")
-        is_left_out = is_shared and name not in self._files and any(one in self._files for one in tables)
+        is_left_out = is_shared and name not in self._files and any(table in self._files for table in tables)
         (stored,), *more = [[name]] if is_left_out else self._files.parts(name)
         if more:
             raise UnfitModelError(f"its files have {name} in several parts")
@@ -161,14 +175,15 @@ class Inspected:
         return TensorSpec(name, tuple(self._outside[name].shape), stored, role, alias=alias)
 
     def _kinds(self) -> tuple[tuple[LayerKind, ...], tuple[int, ...]]:
-        found = list(self._layers())
-        distinct = list(dict.fromkeys(found))
+        """Return the distinct kinds of layers, and the index of each layer's kind."""
+        of_each_layer = list(self._layers())
+        distinct = list(dict.fromkeys(of_each_layer))
         kinds = []
         for kind in distinct:
-            converted = convert_layer(self._shell.layers[found.index(kind)], kind.tensors)
+            converted = convert_layer(self._shell.layers[of_each_layer.index(kind)], kind.tensors)
             ordered = dict.fromkeys(kind.by_name[name][0] for name, _ in converted.named_parameters())
             kinds.append(LayerKind(kind.label, tuple(ordered)))
-        return tuple(kinds), tuple(map(distinct.index, found))
+        return tuple(kinds), tuple(map(distinct.index, of_each_layer))
 
     def _layers(self) -> Iterator[LayerKind]:
         labels = dict(enumerate(getattr(self._shell.model.config.get_text_config(), "layer_types", None) or ()))

@@ -1,4 +1,9 @@
-"""Trains a tiny copy of a model with its dropout, to see that a row's masks do not depend on its microbatch."""
+"""Trains a tiny copy of a model with its dropout, to see that a row's masks do not depend on its microbatch.
+
+A row may be computed again by another replica or in another microbatch, and must get the same masks. So they are drawn
+from a key for each row. The config's check calls `dropout_problem`, which tests whether a model of transformers obeys
+that. The *tiny copy* is a narrow model with random weights (`tiny_copy.py`).
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def _problem(config: str) -> str:
 
 
 def _rows_agree(model: ModelConfig, seed: int) -> bool:
+    """Whether rows get the same logits together as one at a time, with dropout."""
     stage = whole_model(model, seed)
     ids_BT = torch.randint(min(64, model.vocab_size), (ROWS, TOKENS), generator=torch.Generator().manual_seed(seed))
 

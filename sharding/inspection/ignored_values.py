@@ -1,5 +1,7 @@
 """Finds the values of a config.json that transformers accepts, and that its model never uses.
 
+A misspelt or misplaced key would silently have no effect, so the user is told of such keys before a run starts.
+
 transformers keeps any key as an attribute, and some models read keys that their config's class does not declare. So a
 key counts as used if the model's source names it, and another value of it gives another config.
 """
@@ -27,7 +29,7 @@ OF_EVERY_ROTARY = ("rope_type", "type", "rope_theta")
 
 
 def ignored_values(content: Mapping[str, Any]) -> list[IgnoredValue]:
-    """Return those of the text model. The config must be one that transformers can build."""
+    """Return the ignored values of the text model's config, which must be one that transformers can build."""
     with quietly():
         config = read_config(content)
         text = config.get_text_config()
@@ -46,10 +48,11 @@ class _Search:
         self._whole = read_config(content).to_dict()
 
     def section(self, config: Any, path: tuple[str, ...]) -> Iterator[IgnoredValue]:
-        given = _at(self._content, path)
+        """Yield the ignored values of the section at `path`, for which transformers has built `config`."""
+        written = _at(self._content, path)
         defaults = {field.name: field.default for field in dataclasses.fields(config)}
         known = [*defaults, *config.attribute_map, *(["rope_theta"] if "rope_parameters" in defaults else [])]
-        for key, value in given.items():
+        for key, value in written.items():
             place = ".".join((*path, key))
             if key in config.sub_configs:
                 is_of_text = key == "text_config" or config.get_text_config() is config
@@ -79,16 +82,20 @@ class _Search:
         return config.to_dict().get(config.attribute_map.get(key, key), rotary.get(key))
 
     def _is_read(self, config: Any, key: str) -> bool:
+        """Whether the source of the model or of its config class reads a key, under any of its names."""
         own = config.attribute_map.get(key, key)
         if own not in config.to_dict():  # the config's constructor has taken it
             return True
-        names = "|".join(map(re.escape, {own, *(name for name, one in config.attribute_map.items() if one == own)}))
+        names = "|".join(
+            map(re.escape, {own, *(name for name, target in config.attribute_map.items() if target == own)})
+        )
         declared = inspect.getsource(sys.modules[type(config).__module__])
         owner = "" if own in config.__dataclass_fields__ else "config"  # any other object may have such an attribute
         in_model = re.search(rf"{owner}(\.|, \"|\.get\(\")({names})\b", self._source)
         return bool(in_model or re.search(rf"(self\.|\(\"|self, \")({names})\b", declared))
 
     def _changes_config(self, path: tuple[str, ...], key: str) -> bool:
+        """Whether another number for a key gives another config. A value that is no number counts as used."""
         changed = copy.deepcopy(self._content)
         value = _at(changed, path)[key]
         if not isinstance(value, int | float):
@@ -100,6 +107,7 @@ class _Search:
             return True
 
     def _rotary(self, config: Any, place: str, given: Mapping[str, Any]) -> Iterator[IgnoredValue]:
+        """Yield the ignored values of a section of rotary settings."""
         if "rope_parameters" not in self._source:
             yield IgnoredValue(place, dict(given), f"{config.model_type} has no such positions")
             return
@@ -112,6 +120,7 @@ class _Search:
                 yield IgnoredValue(f"{place}.{key}", value, f"the rope_type {_kind(given)} does not use it", meant)
 
     def _rotates_with(self, key: str, rotary: Mapping[str, Any]) -> bool:
+        """Whether the model's source, or the function of this `rope_type`, names a key."""
         function = library().modeling_rope_utils.ROPE_INIT_FUNCTIONS.get(_kind(rotary))
         return f'"{key}"' in self._source + (inspect.getsource(function) if function else "")
 

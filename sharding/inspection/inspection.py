@@ -1,4 +1,10 @@
-"""Checks, describes and measures a model of transformers. It needs the config, and reads no weights."""
+"""Checks, describes and measures a model of transformers. It needs the config, and reads no weights.
+
+`inspect_model` is the entry point. It compares the stages of a *tiny copy* (a narrow model with random weights) with
+the uncut copy (`comparison.py`), describes the real model (`description.py`), measures its layers here, and finds what
+tensor and context parallelism can split (`sublayers.py`, `context_trial.py`). The results become settings of
+`ModelConfig`. Layers with the same tensors are of one *kind*, which is measured once.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,7 @@ from sharding.sublayers import sublayers_text
 TOKENS = 256
 """The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to this many tokens."""
 TOKENS_WITH_VALUES = 16
-"""The same for a layer that has to compute on the processor, because its code reads values."""
+"""The shorter length for a layer that has to compute on the CPU, because its code reads values."""
 
 
 def inspect_model(config: Mapping[str, Any], names: Collection[str] = (), *, is_new: bool = False) -> dict[str, Any]:
@@ -57,7 +63,7 @@ def is_computable(config: Mapping[str, Any]) -> bool:
 
 
 def checked_again(architecture: Architecture, version: str) -> Architecture:
-    """Return a description that another version of transformers has made, for this one. Raises ValueError."""
+    """Check a description from another `version` of transformers again with the installed one. Raises ValueError."""
     try:
         with quietly():
             copy, behaviour = _compared(architecture.config)
@@ -94,7 +100,7 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
         raise BrokenConfigError(f"transformers fails on it ({first_line(error)})") from error
     return sizes | {
         "architecture": architecture.text(),
-        "layer_costs": [value for one in costs for value in one],
+        "layer_costs": [value for of_kind in costs for value in of_kind],
         "sublayers": sublayers_text(sublayers),
         "splits_tokens": splits_tokens(architecture, copy),
         "transformers_version": installed_version(),
@@ -102,6 +108,7 @@ def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]
 
 
 def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[TinyCopy, dict[str, Any]]:
+    """Build a tiny copy, and compare its stages with it. Return it, and the `Architecture` fields that this finds."""
     try:
         copy = tiny_copy(config, 0)
     except ImportError:
@@ -147,7 +154,7 @@ class _FusedAttention(TorchFunctionMode):
         if q.shape[1] % k.shape[1] or q.shape[-1] != k.shape[-1]:  # the narrow copy may have hidden that
             raise ValueError(f"{q.shape[1]} heads of {q.shape[-1]} cannot attend to {k.shape[1]} of {k.shape[-1]}")
         y = (q.sum() + k.sum() + v.sum()) + q.new_zeros(*q.transpose(1, 2).shape[:-1], v.shape[-1]).transpose(1, 2)
-        self.flops += (q.numel() + y.numel()) * k.shape[-2]  # the causal half of two products
+        self.flops += (q.numel() + y.numel()) * k.shape[-2]  # the causal half of two matmuls
         self.kept += [q, k, v, y]
         return y
 
@@ -168,6 +175,7 @@ def layer_costs(architecture: Architecture, max_positions: int) -> tuple[list[La
 
 
 def _in_type(architecture: Architecture, longest: int, dtype: torch.dtype) -> Iterator[LayerCosts]:
+    """Yield the costs of each kind of layer in one dtype: on the meta device if possible, or else on the CPU."""
     shell = Shell(empty_model(architecture.config, dtype), architecture.layers_path, architecture.returns, "cpu")
     for number, kind in enumerate(architecture.kinds):
         layer = architecture.layers.index(number)
@@ -179,25 +187,28 @@ def _in_type(architecture: Architecture, longest: int, dtype: torch.dtype) -> It
 
 
 def _costs(shell: Shell, architecture: Architecture, layer: int, tokens: int, device: str) -> LayerCosts:
+    """Measure a layer at `tokens` and at twice as many, and split its costs into those per token and per pair."""
     for module in shell.layers[layer].modules():
-        for name, one in list(module.named_parameters(recurse=False)):
-            module._parameters[name] = nn.Parameter(zeros_without_memory(one, device))
-        plain = {name: one for name, one in vars(module).items() if isinstance(one, Tensor)}
-        vars(module).update({name: zeros_without_memory(one, device) for name, one in plain.items()})
-    short, long = (_measure(shell, architecture, layer, length, device) for length in (tokens, 2 * tokens))
+        for name, tensor in list(module.named_parameters(recurse=False)):
+            module._parameters[name] = nn.Parameter(zeros_without_memory(tensor, device))
+        plain = {name: tensor for name, tensor in vars(module).items() if isinstance(tensor, Tensor)}
+        vars(module).update({name: zeros_without_memory(tensor, device) for name, tensor in plain.items()})
+    short_flops, matrix_flops, short_kept, short_cache = _measure(shell, architecture, layer, tokens, device)
+    long_flops, _, long_kept, long_cache = _measure(shell, architecture, layer, 2 * tokens, device)
 
     def of_token_and_pair(once: int, twice: int) -> tuple[int, int]:
+        # With cost(n) = token * n + pair * n^2: twice - 2 * once = 2 * pair * n^2, and twice / 2n = token + pair * 2n.
         pair = max(0, round((twice - 2 * once) / (2 * tokens**2)))
         return max(0, twice // (2 * tokens) - pair * 2 * tokens), pair
 
-    flops = of_token_and_pair(short[0], long[0])
-    kept = of_token_and_pair(short[2], long[2])
-    cache = max(0, long[3] - short[3]) // tokens
-    return LayerCosts(*flops, min(flops[0], short[1] // tokens), *kept, cache, max(0, short[3] - cache * tokens))
+    flops = of_token_and_pair(short_flops, long_flops)
+    kept = of_token_and_pair(short_kept, long_kept)
+    cache = max(0, long_cache - short_cache) // tokens
+    return LayerCosts(*flops, min(flops[0], matrix_flops // tokens), *kept, cache, max(0, short_cache - cache * tokens))
 
 
 def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, device: str) -> tuple[int, ...]:
-    """Return the FLOPs, those with weights, the bytes for the backward pass, and those of the cache."""
+    """Run one layer. Return its FLOPs, those with weights, the bytes kept for backward, and those of the cache."""
     module = shell.layers[layer]
     attention = _FusedAttention()
     counter = FlopCounterMode(display=False)
@@ -208,7 +219,7 @@ def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, 
     def compute(call: LayerCall) -> Tensor:
         if call.layer < layer:
             return call.x
-        x, args, kwargs = tree_map_only(Tensor, lambda one: one.to(device), (call.x, call.args, call.kwargs))
+        x, args, kwargs = tree_map_only(Tensor, lambda tensor: tensor.to(device), (call.x, call.args, call.kwargs))
         keeping = torch.autograd.graph.saved_tensors_hooks(attention.kept.append, lambda _: x)
         with torch.enable_grad(), keeping, counter, attention:
             module(x.detach().requires_grad_().clone(), *args, **kwargs)
@@ -216,13 +227,13 @@ def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, 
 
     with torch.no_grad():
         shell.run(torch.ones(1, tokens, dtype=torch.int64), compute, cache=cache)
-    kept = {one.untyped_storage() for one in attention.kept}  # the weights among them have a single element
+    kept = {tensor.untyped_storage() for tensor in attention.kept}  # the weights among them have a single element
     if cache is None:  # a stage keeps its inputs, and may begin at any layer
         cached = tokens * architecture.width * torch.float32.itemsize
     else:
-        cached = sum(one.nbytes for one in tree_leaves(vars(cache.layers[layer])) if isinstance(one, Tensor))
+        cached = sum(tensor.nbytes for tensor in tree_leaves(vars(cache.layers[layer])) if isinstance(tensor, Tensor))
     flops = counter.get_total_flops() + attention.flops
     # Counted below `linear`, which DeepSpeed replaces in a process that has used ZeRO 3.
     by_operation = counter.get_flop_counts().get("Global", {})
-    matrix_flops = sum(by_operation.get(one, 0) for one in (torch.ops.aten.mm, torch.ops.aten.addmm))
-    return flops, matrix_flops, sum(one.nbytes() for one in kept), cached
+    matrix_flops = sum(by_operation.get(operation, 0) for operation in (torch.ops.aten.mm, torch.ops.aten.addmm))
+    return flops, matrix_flops, sum(storage.nbytes() for storage in kept), cached

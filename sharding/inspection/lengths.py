@@ -1,4 +1,9 @@
-"""Finds the lengths beyond which a model fails, or computes with weights that never learn."""
+"""Finds the lengths beyond which a model fails, or computes with weights that never learn.
+
+A model with a table of positions fails beyond that table, which `position_limit` tries on the *tiny copy*, a narrow
+model with random weights. A sparse attention has an *indexer* that chooses tokens and gets no gradient; up to
+`dense_tokens` it chooses all of them, so its weights do not matter.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Makes the config of a model that trains from random values, from the config.json of any model of its family."""
+"""Makes the config of a model that trains from random values, from the config.json of any model of its family.
+
+`new_config` completes the config and fits it to the run's tokenizer. `inspect_new_model` checks the result, and if
+transformers fails on it, searches for the setting that the user has to add.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ def new_config(content: Mapping[str, Any], vocab_size: int, pad_token_id: int) -
 
 
 def _text_part(config: Any) -> Any:
-    """An encoder of images would stay random, because no text passes it."""
+    """Return the config of the text model alone. An encoder of images would stay random, since no text passes it."""
     text = config.get_text_config()
     if text is config or config.is_encoder_decoder:
         return config

@@ -1,11 +1,13 @@
 """Finds what the ranks of tensor parallelism can split in a model's layers.
 
-The config's `base_model_tp_plan` names the matrices. Whether the code between them works on some of the heads or
-columns is tried on a tiny copy: the results of two unequal ranks must add up to that of the whole module. A module that
-fails is split matrix by matrix, which is right whatever its code does.
+A *sublayer* is a module such as an attention or an MLP. At best, each rank computes some of its heads or columns
+(*units*), and one exchange adds up their outputs. The config's `base_model_tp_plan` names the matrices to slice.
+Whether the code between them works on only some units is tried on a *tiny copy*, a narrow model with random weights:
+the results of two unequal ranks must add up to that of the whole module. A module that fails is split matrix by
+matrix, with an exchange for each, which is right whatever its code does.
 
-Fused experts are always divided, as whole experts. If the module around them passes the trial, they share its exchange
-with the shared experts.
+Fused experts (all in one tensor) are always divided, as whole experts. If the module around them (a *block*) passes the
+trial, they share its exchange with the shared experts.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ HEAD_SIZES = ("v_head_dim", "head_dim", "head_size")
 OF_KV_HEADS = re.compile(r"(k|v|kv|key|value)(_.*)?")
 """The names of the projections that have the key/value heads."""
 TRIED_WEIGHTS = (3.0, 1.0)
-"""With four query heads, the first rank gets two of one key/value head, and one of the other."""
+"""The shares of the two ranks. With four query heads, the first rank gets two of one key/value head, and one of the
+other."""
 ROWS = 3
 TOKENS = 7
 
@@ -58,13 +61,13 @@ def find_sublayers(architecture: Architecture, tiny_config: Mapping[str, Any]) -
     numbers = [architecture.layers.index(kind) for kind in range(len(architecture.kinds))]
     planned = [_planned(layers[number], architecture.kind(number), plan) for number in numbers]
     trial = _trial(tiny_config, architecture.returns) if any(planned) else None
-    found = []
+    of_each_kind = []
     for number, sublayers in zip(numbers, planned, strict=True):
         sums = trial.sums(number, plan) if trial and sublayers else {}
         blocks = [block for block in _blocks(sublayers) if block.path in sums]
         others = [sublayer for sublayer in sublayers if not any(_is_inside(sublayer, block.path) for block in blocks)]
-        found.append(tuple(_as_tried(sublayer, sums) for sublayer in (*others, *blocks)))
-    return tuple(found)
+        of_each_kind.append(tuple(_as_tried(sublayer, sums) for sublayer in (*others, *blocks)))
+    return tuple(of_each_kind)
 
 
 def _blocks(sublayers: Sequence[Sublayer]) -> Iterator[Sublayer]:
@@ -81,6 +84,7 @@ def _is_inside(sublayer: Sublayer, path: str) -> bool:
 
 
 def _as_tried(sublayer: Sublayer, sums: Mapping[str, bool]) -> Sublayer:
+    """Return a sublayer with its trial's result: split matrix by matrix, unless it has passed as a sum."""
     if sublayer.by_matrix or sublayer.path not in sums:
         return replace(sublayer, by_matrix=True)
     return replace(sublayer, takes_dropout=sums[sublayer.path])
@@ -117,7 +121,10 @@ def _planned(layer: nn.Module, kind: LayerKind, plan: Mapping[str, str]) -> list
 
 
 def _sublayer(layer: nn.Module, path: str, outputs: Mapping[str, int], inputs: Mapping[str, int]) -> Sublayer:
-    """`outputs` and `inputs` have the size of the dimension in which each tensor is sliced."""
+    """Divide a module into units, or split it matrix by matrix if its sizes do not allow that.
+
+    `outputs` and `inputs` map each sliced tensor to the size of the dimension in which it is sliced.
+    """
     by_matrix = Sublayer(path, (Division(path, 1, tuple(outputs), tuple(inputs)),), by_matrix=True)
     if not (path and outputs and inputs):
         return by_matrix
@@ -135,6 +142,7 @@ def _sublayer(layer: nn.Module, path: str, outputs: Mapping[str, int], inputs: M
 
 
 def _trial(tiny_config: Mapping[str, Any], returns: int) -> _Trial | None:
+    """Build a trial with twice the heads, or else with the tiny copy's own. Return None if both fail."""
     for config in (with_twice_the_heads(tiny_config), tiny_config):
         try:
             return _Trial(config, returns)
@@ -157,7 +165,7 @@ class _Trial:
 
     @torch.no_grad()
     def sums(self, number: int, plan: Mapping[str, str]) -> dict[str, bool]:
-        """Return the paths of a layer's sublayers that are sums over the ranks, and whether they are with dropout."""
+        """Return the path of each sublayer that equals the ranks' sum -> whether it does with dropout, too."""
         kind = self._architecture.kind(number)
         whole, call, wanted = self._whole(number)
         planned = _planned(self._shell.layers[number], kind, plan)
@@ -172,12 +180,12 @@ class _Trial:
             ranks = {group: self._built(number, sublayers, group, values) for group in groups}
         except Exception:  # the model still trains, and tensor parallelism splits it matrix by matrix
             return {}
-        found = {}
+        passed = {}
         for sublayer in (*(sublayer for sublayer in sublayers if not sublayer.experts), *_blocks(planned)):
             terms = _Terms(whole, ranks, sublayer)
             if _holds(terms.replace_whole, call, wanted):
-                found[sublayer.path] = not self._has_dropout or _holds(terms.drop_alike)
-        return found
+                passed[sublayer.path] = not self._has_dropout or _holds(terms.drop_alike)
+        return passed
 
     @torch.no_grad()
     def _whole(self, number: int) -> tuple[nn.Module, LayerCall, Tensor]:
@@ -230,17 +238,18 @@ class _Terms:
     def replace_whole(self, call: LayerCall, wanted: Tensor) -> bool:
         """Whether the layer computes the same with the ranks' sum, and uses nothing else of the sublayer."""
         with _replaced(self._whole, self._summed):
-            found = _output(self._layer, call)
-        return bool(self._calls) and is_near(found, wanted) and self._add_up(is_training=False)
+            output = _output(self._layer, call)
+        return bool(self._calls) and is_near(output, wanted) and self._add_up(is_training=False)
 
     def drop_alike(self) -> bool:
         """Whether the ranks' sum has the whole module's masks of dropout."""
         return self._add_up(is_training=True)
 
     def _summed(self, *args: Any, **kwargs: Any) -> Any:
-        given = _cloned((args, kwargs))
-        self._calls.append(given)
-        returned = [self._called(module, group, given, is_training=False) for group, module in self._ranks.items()]
+        """Replace the sublayer's `forward`: record the call, and return the sum of the ranks' outputs."""
+        arguments = _cloned((args, kwargs))
+        self._calls.append(arguments)
+        returned = [self._called(module, group, arguments, is_training=False) for group, module in self._ranks.items()]
         total = sum(map(_first, returned))
         if isinstance(returned[0], Tensor):
             return total
@@ -248,17 +257,18 @@ class _Terms:
         return total, *tree_map_only(Tensor, _spoiled, tuple(returned[0][1:]))
 
     def _add_up(self, *, is_training: bool) -> bool:
-        for given in self._calls:
+        """Whether the ranks' outputs add up to the whole module's, for each recorded call."""
+        for arguments in self._calls:
             modules = {ALONE: self._whole, **self._ranks}.items()
             wanted, *terms = (
-                _first(self._called(module, group, given, is_training=is_training)) for group, module in modules
+                _first(self._called(module, group, arguments, is_training=is_training)) for group, module in modules
             )
             if not is_near(torch.stack(terms).sum(0), wanted):
                 return False
         return True
 
-    def _called(self, module: nn.Module, group: TensorParallelGroup, given: Any, *, is_training: bool) -> Any:
-        args, kwargs = _cloned(given)
+    def _called(self, module: nn.Module, group: TensorParallelGroup, arguments: Any, *, is_training: bool) -> Any:
+        args, kwargs = _cloned(arguments)
         draws = keyed_draws(RowKeys("trial", range(ROWS)), TOKENS) if is_training else nullcontext()
         with draws, drawing_own_heads(self._sublayer, group):
             try:
@@ -269,7 +279,7 @@ class _Terms:
 
 @contextmanager
 def _replaced(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Give a module another `forward` meanwhile, and parameters that spoil whatever reads them."""
+    """Give a module another `forward` inside the block, and fill its parameters with NaN to expose any reader."""
     values = {parameter: parameter.data for parameter in module.parameters()}
     vars(module)["forward"] = forward
     try:

@@ -1,4 +1,8 @@
-"""Lists the tensors of a model's layers, with the names that they have in its files."""
+"""Lists the tensors of a model's layers, with the names that they have in its files.
+
+transformers renames and merges tensors while it loads a model, for example the matrices of all experts into one. A
+stage reads its own tensors from the files, so `description.py` records for each where it comes from.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +44,9 @@ class FileNames:
 
         rules = conversion_mapping.get_model_conversion_mapping(model)
         own = model.state_dict()
-        renamings = [one for one in rules if isinstance(one, loading.WeightRenaming)]
-        converters = [one for one in rules if isinstance(one, loading.WeightConverter)]
-        self._converters = {pattern: one for one in converters for pattern in one.source_patterns}
+        renamings = [rule for rule in rules if isinstance(rule, loading.WeightRenaming)]
+        converters = [rule for rule in rules if isinstance(rule, loading.WeightConverter)]
+        self._converters = {pattern: rule for rule in converters for pattern in rule.source_patterns}
         self._sources: dict[str, dict[str | None, list[str]]] = defaultdict(lambda: defaultdict(list))
         for name in sorted(names, key=loading.dot_natural_key):
             target, pattern = loading.rename_source_key(name, renamings, converters, model.base_model_prefix, own)
@@ -60,7 +64,7 @@ class FileNames:
         if None in sources:
             return [sources[None][:1]]
         converter = self._converters[next(iter(sources))]
-        steps = [(type(one).__name__, getattr(one, "dim", None)) for one in converter.operations]
+        steps = [(type(operation).__name__, getattr(operation, "dim", None)) for operation in converter.operations]
         known = [("MergeModulelist", 0), ("Concatenate", 1)] if of_experts else [("Concatenate", 0)]
         if steps != known[: len(steps)] or len(sources) != len(converter.source_patterns):
             raise UnfitModelError(f"its files have {name} in a form that Tessera does not read ({steps[-1][0]})")
@@ -77,13 +81,14 @@ def layer_tensors(layer: nn.Module, path: str, number: int, files: FileNames) ->
         shape = tuple(value.shape)
         of_experts = is_fused(module) and attribute in MATRICES
         parts = files.parts(f"{path}.{number}.{name}", of_experts=of_experts)
-        parts = [[re.sub(rf"(?<![^.]){number}(?=\.)", LAYER, one, count=1) for one in part] for part in parts]
+        # A placeholder replaces the layer's number, so that equal layers get equal descriptions.
+        parts = [[re.sub(rf"(?<![^.]){number}(?=\.)", LAYER, stored, count=1) for stored in part] for part in parts]
         plain = TensorSpec(name, shape, parts[0][0], is_integer=not value.is_floating_point())
         if of_experts:
             yield from _expert_tensors(plain, parts, transposed=is_transposed(module))
         elif len(parts) > 1:
             rows = (shape[0] // len(parts), *shape[1:])
-            yield from (TensorSpec(name, rows, one[0], Role.PART, part=part) for part, one in enumerate(parts))
+            yield from (TensorSpec(name, rows, names[0], Role.PART, part=part) for part, names in enumerate(parts))
         elif name in buffers or name.startswith(of_routers):
             yield replace(plain, role=Role.BUFFER if name in buffers else Role.ROUTER)
         elif attribute == "weight" and _is_linear(layer, place):

@@ -1,4 +1,8 @@
-"""Makes a narrow model with random weights that has all the layers of a real one, and all its other settings."""
+"""Makes a narrow model with random weights that has all the layers of a real one, and all its other settings.
+
+The real model is too large to try out, so the other checks of this folder run on this *tiny copy*. Its widths and
+numbers of heads are divided by a common divisor, and other sizes are capped at `LIMITS`.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +87,7 @@ def stated_length(text: Any) -> int:
 
 
 def _candidates(content: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield shrunken configs, by falling divisor from half the heads on, and last of all the config at full size."""
     config = read_config(content)
     text = config.get_text_config()
     whole = json.loads(config.to_json_string(use_diff=False))
@@ -92,16 +97,17 @@ def _candidates(content: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         own.update({text.attribute_map.get(name, name): POSITIONS for name in LENGTHS if getattr(text, name, None)})
     heads = getattr(text, "num_attention_heads", None) or getattr(text, "num_heads", None) or 32
     common = math.gcd(text.hidden_size, heads)
-    for divisor in (one for one in (*range(heads // 2, 0, -1), heads) if common % one == 0):
+    for divisor in (number for number in (*range(heads // 2, 0, -1), heads) if common % number == 0):
         yield whole | {section: _shrunk("", whole[section], divisor)} if section else _shrunk("", whole, divisor)
     yield whole
 
 
 def _shrunk(name: str, value: Any, divisor: int) -> Any:
+    """Return the value of the setting `name` for the copy, recursing into sections and lists."""
     if isinstance(value, dict):
-        return {key: _shrunk(key, one, divisor) for key, one in value.items()}
+        return {key: _shrunk(key, inner, divisor) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_shrunk(name, one, divisor) for one in value]
+        return [_shrunk(name, inner, divisor) for inner in value]
     if type(value) is not int or value < 1:
         return value
     if name in ("pad_token_id", "bos_token_id", "eos_token_id"):
@@ -112,12 +118,13 @@ def _shrunk(name: str, value: Any, divisor: int) -> Any:
 
 
 def _built(config: dict[str, Any], seed: int) -> TinyCopy:
+    """Build the model of a shrunken config with random weights, and run it once to see what a layer returns."""
     model = empty_model(config)
     generator = torch.Generator().manual_seed(seed)
     path = layers_path(model)
     is_text_only = model.config.get_text_config() is model.config
     text = [model] if is_text_only else [model.get_submodule(path.rpartition(".")[0]), model.get_output_embeddings()]
-    if sum(one.numel() for part in text for one in part.parameters()) > MAX_PARAMETERS:
+    if sum(tensor.numel() for part in text for tensor in part.parameters()) > MAX_PARAMETERS:
         raise MemoryError("it stays too large")
     stored = [(module, name) for module in model.modules() for name, _ in module.named_buffers(recurse=False)]
     stored = [(module, name) for module, name in stored if name not in module._non_persistent_buffers_set]
@@ -130,9 +137,11 @@ def _built(config: dict[str, Any], seed: int) -> TinyCopy:
     needed = {module for part in text for module in part.modules()}
     for module in model.modules():
         for held in (module._parameters, module._buffers):
-            for name, one in [pair for pair in held.items() if pair[1] is not None and pair[1].is_meta]:
-                value = random_values(one, name, generator) if module in needed else zeros_without_memory(one, "cpu")
-                held[name] = torch.nn.Parameter(value, one.requires_grad) if held is module._parameters else value
+            for name, tensor in [pair for pair in held.items() if pair[1] is not None and pair[1].is_meta]:
+                value = (
+                    random_values(tensor, name, generator) if module in needed else zeros_without_memory(tensor, "cpu")
+                )
+                held[name] = torch.nn.Parameter(value, tensor.requires_grad) if held is module._parameters else value
     outputs: list[Any] = []
     with model.get_submodule(path)[0].register_forward_hook(lambda _, __, y: outputs.append(y)), torch.no_grad():
         model(input_ids=torch.ones(1, 2, dtype=torch.int64), use_cache=False)

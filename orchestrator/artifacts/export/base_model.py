@@ -1,4 +1,8 @@
-"""The pretrained model that a run has started from: where it is now, and what its small files say."""
+"""The pretrained model that a run has started from: where it is now, and what its small files say.
+
+A LoRA checkpoint lacks the frozen weights, and an export keeps some files of this *base* model. Its folder may have
+moved since the run, so `locate_base` looks for it, and recognises it by the hash of its weights.
+"""
 
 from __future__ import annotations
 
@@ -67,5 +71,5 @@ def base_file(base: ModelConfig | None, name: str) -> dict[str, Any]:
 def end_ids(base: ModelConfig | None, of_tokenizer: tuple[int, ...]) -> tuple[int, ...]:
     """Return all ids that end what a model writes. Llama 3 and Qwen name more than their tokenizers do."""
     named = base_file(base, GENERATION_CONFIG).get("eos_token_id") or base_file(base, "config.json").get("eos_token_id")
-    listed = [one for one in (named if isinstance(named, list) else [named]) if isinstance(one, int)]
+    listed = [token for token in (named if isinstance(named, list) else [named]) if isinstance(token, int)]
     return tuple(dict.fromkeys((*of_tokenizer, *listed)))

@@ -30,7 +30,7 @@ class Continuation:
     ids: list[int] = field(default_factory=list)
     """The answer's tokens, with the one that has ended it."""
     logprobs: list[float] = field(default_factory=list)
-    """Those of the model itself, before the temperature and any filter."""
+    """The log-probability of each of these tokens under the model itself, before the temperature and any filter."""
     has_ended: bool = False
 
     @property
@@ -39,7 +39,7 @@ class Continuation:
         return self.has_ended or len(self.ids) >= self.max_tokens
 
     def token_at(self, position: int) -> int:
-        """Return its token at a position. Behind its end, the first one fills the row."""
+        """Return the token of prompt or answer at a position. Past the end, the prompt's first token pads the row."""
         if position < len(self.prompt):
             return self.prompt[position]
         position -= len(self.prompt)
@@ -55,6 +55,7 @@ def complete(model: TextModel, rows: Sequence[Continuation], batch_size: int) ->
 
 
 def _complete_batch(model: TextModel, rows: Sequence[Continuation]) -> None:
+    """Extend all rows one position at a time until each is done. They must be sorted by prompt length."""
     device = next(model.module.parameters()).device
     cache = KVCache(model.config.sliding_window)
     cached = 0
@@ -73,6 +74,7 @@ def _complete_batch(model: TextModel, rows: Sequence[Continuation]) -> None:
 
 
 def _add_tokens(model: TextModel, rows: Sequence[Continuation], last_BD: Tensor, position: int) -> None:
+    """Sample the next token of each row from its last hidden state, and append it with its log-probability."""
     assert model.module.head is not None
     logits_BV = model.module.head.forward(last_BD).float()
     logprobs_BV = logits_BV.log_softmax(-1)

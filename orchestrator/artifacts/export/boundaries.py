@@ -1,4 +1,8 @@
-"""What an export needs if `transform` has made its boundaries a part of the model: a modelling file, and its tables."""
+"""What an export needs if `transform` has made its boundaries a part of the model: a modelling file, and its tables.
+
+The codec `transform` can replace channels between two stages, and the model learns to rely on that. transformers does
+not know such a step, so the export brings its own code for it, with the tables that the codec has learned.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,9 @@ def boundary_config(saved: SavedModel) -> dict[str, Any]:
         "architectures": ["TesseraForCausalLM"],
         "model_type": "tessera",
         "auto_map": {"AutoConfig": f"{MODULE}.TesseraConfig", "AutoModelForCausalLM": f"{MODULE}.TesseraForCausalLM"},
-        "boundaries": [{"layer": layer, "kept": one.kept, "bits": one.bits} for layer, one in saved.boundaries.items()],
+        "boundaries": [
+            {"layer": layer, "kept": format_.kept, "bits": format_.bits} for layer, format_ in saved.boundaries.items()
+        ],
         "boundary_rounding": True,
         "exact_rope_theta": model.rope_theta if has_exact_angles else None,
     }

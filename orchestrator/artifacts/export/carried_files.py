@@ -41,10 +41,10 @@ class Carried:
 
 def carried_files(saved: SavedModel, written: Collection[str]) -> Carried:
     """Return the files to copy beside those that are `written`."""
-    found = Carried()
+    carried = Carried()
     base = saved.base
     if base is None:
-        return found
+        return carried
     try:
         has_tokenizer = _has_vocabulary(saved, model_file(base.pretrained, base.revision, "tokenizer.json"))
         names = [*OF_MODEL, *OF_TOKENIZER, "preprocessor_config.json", "processor_config.json"]
@@ -55,12 +55,12 @@ def carried_files(saved: SavedModel, written: Collection[str]) -> Carried:
                 continue
             is_wanted = _OF_MODEL.fullmatch(name) or (has_tokenizer and _OF_TOKENIZER.fullmatch(name))
             if is_wanted and path.stat().st_size <= MAX_BYTES:
-                found.files[name] = path
+                carried.files[name] = path
             else:
-                found.left_out.append(name)
+                carried.left_out.append(name)
     except PretrainedError, OSError:
-        found.left_out.append("any licence and tokenizer.model, which could not be fetched")
-    return found
+        carried.left_out.append("any licence and tokenizer.model, which could not be fetched")
+    return carried
 
 
 def _has_vocabulary(saved: SavedModel, definition: Path | None) -> bool:

@@ -1,6 +1,8 @@
 """What the export of a model with a custom block needs: the block's source, and the modules that run it.
 
-This is the only part of an export that imports torch.
+A *custom block* is a layer that the user has written. `export_model` copies its source into the export, where it has to
+run without Tessera. So `ExportedBlock` imports that copy as transformers would, and checks on a small example that it
+computes the same. This is the only part of an export that imports torch.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class ExportedBlock:
         self.files[f"{BLOCK_MODULE}.py"] = find_part("block", model.block).source()
         try:
             with _imported(self.files) as (layers, block):
-                self._settings = [one.name for one in dataclasses.fields(layers.ModelConfig)]
+                self._settings = [field.name for field in dataclasses.fields(layers.ModelConfig)]
                 is_same = all(self._is_same(layers, block, layer, seq_len) for layer in self._different_layers)
         except Exception as error:  # the user's code may raise anything
             raise self._refusal(f"its copy without Tessera fails with {error!r}") from error
@@ -77,9 +79,9 @@ class ExportedBlock:
 
         size = self._layers.kind(layer).size
         trials = BlockTrials(self.model, layer, size, self.model.block_flops, seq_len, len(self._different_layers))
-        if (found := trials.first_result(example)) is None:
+        if (result := trials.first_result(example)) is None:
             return True
-        model, parameters, x_BTD, wanted_BTD = found
+        model, parameters, x_BTD, wanted_BTD = result
         index = {INDEX: layer} if takes_index(model) else {}
         with seeded(layer):
             copy = getattr(module, ENTRY)(
@@ -118,7 +120,7 @@ class ExportedBlock:
 
 
 def _template(module: str) -> str:
-    """These are text here, because Tessera does not depend on transformers."""
+    """Return the source of a module of the export. It is kept as text, since Tessera does not need transformers."""
     return resources.files(__package__).joinpath(f"{module}.py.txt").read_text()
 
 

@@ -1,5 +1,9 @@
 """Writes a trained model as a folder that transformers loads, or its adapter as one that peft loads.
 
+`tessera export` calls `export_model` with a `SavedModel`. It gathers the weights (`weights.py`), the configs, the
+tokenizer and the model card, and writes them to a folder that changes only at the end (`new_folder.py`). The *base* is
+the pretrained model that the run has started from, if any.
+
 Only a few rows of one tensor are in memory at a time, and torch is imported only for a custom block.
 """
 
@@ -108,16 +112,17 @@ def export_model(
         rows = list(modules_with_rows(saved.model).values()), len(saved.model.trained_tokens)
         configs = {"adapter_config.json": with_row_adapters(_adapter_config(saved), *rows)}
         chosen = "" if dtype == ORIGINAL else DTYPES[dtype]  # the pretrained model has no adapter
-        weights = [dataclasses.replace(one, dtype=chosen or one.dtype) for one in adapter_weights(saved)]
+        weights = [dataclasses.replace(weight, dtype=chosen or weight.dtype) for weight in adapter_weights(saved)]
     else:
         weights, is_tied = model_weights(saved, DTYPES[dtype])
         configs = _model_configs(saved, weights[0].dtype, is_tied, block.config() if block else {})
-    parameters = sum(math.prod(one.shape) for one in weights)
+    parameters = sum(math.prod(weight.shape) for weight in weights)
     texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
     texts |= tokenizer_files(saved, configs.get(CONFIG, {}).get("model_type", ""), for_gguf=for_gguf)
     only_converts = for_gguf and gguf_changes_tokens(saved)
     texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter, only_converts=only_converts)
-    texts |= {} if adapter else modelfile(saved, folder)
+    if not adapter:
+        texts |= modelfile(saved, folder)
     if block is not None:
         weights += list(block.tied_weights(weights))
         texts |= block.files
@@ -128,7 +133,7 @@ def export_model(
     has_pieces = SENTENCEPIECE_FILE in carried.files
     pieces = None if has_pieces else sentencepiece_of(saved.data, saved.tokenizer.tokenizer, saved.store)
     done = 0
-    total = sum(one.nbytes for one in weights)
+    total = sum(weight.nbytes for weight in weights)
 
     def advance(written: int) -> None:
         nonlocal done
@@ -150,6 +155,7 @@ def export_model(
 
 
 def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
+    """Raise ExportError if the export would overwrite the checkpoints or the base model."""
     sources = {"the checkpoints": local_path(saved.url), "the base model": saved.base and saved.base.pretrained}
     for what, path in sources.items():
         if path and Path(path).resolve() == folder.resolve():
@@ -157,6 +163,7 @@ def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
 
 
 def _model_configs(saved: SavedModel, dtype: str, is_tied: bool, of_block: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the contents of config.json and generation_config.json by file name. `of_block`: a block's entries."""
     model = saved.model
     original = base_file(saved.base, CONFIG)
     model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=saved.context)
@@ -190,6 +197,7 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool, of_block: dict[
 
 
 def _adapter_config(saved: SavedModel) -> dict[str, Any]:
+    """Return the content of peft's adapter_config.json. Raises ExportError if no adapter can express the model."""
     model = saved.model
     if not model.lora_rank:
         raise ExportError("This model was trained without LoRA, so it has no adapter. Leave --adapter out.")
@@ -222,12 +230,17 @@ def _target_modules(model: ModelConfig) -> list[str]:
     if custom := model.custom:
         adapted = [custom.kind(layer).matrices(adapted_matrices(model)) for layer in range(model.num_layers)]
         return [f"model.layers.{layer}.{name}" for layer, names in enumerate(adapted) for name in names]
-    if not (found := model.generic):
+    if not (generic := model.generic):
         return adapted_matrices(model)
-    matrices = ((layer, one) for layer in range(model.num_layers) for one in found.kind(layer).matrices)
-    return [f"{found.layers_path}.{layer}.{one.module}" for layer, one in matrices if one.is_target(model.lora_targets)]
+    matrices = ((layer, matrix) for layer in range(model.num_layers) for matrix in generic.kind(layer).matrices)
+    return [
+        f"{generic.layers_path}.{layer}.{matrix.module}"
+        for layer, matrix in matrices
+        if matrix.is_target(model.lora_targets)
+    ]
 
 
 def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
+    """Whether the run has changed a rotary or norm setting of the base model, whose config is `original`."""
     theirs = {"rope_scaling": "none"} | settings_of(original)
     return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))

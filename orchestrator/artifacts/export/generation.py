@@ -1,8 +1,13 @@
 """Loads a whole model into this process, and lets it write.
 
-model = load_model("outputs/checkpoints")
-for piece in model.stream("Once upon a time", max_tokens=100):
-    print(piece, end="")
+`tessera generate` uses it to run a checkpoint or a pretrained model without a mesh:
+
+    model = load_model("outputs/checkpoints")
+    for piece in model.stream("Once upon a time", max_tokens=100):
+        print(piece, end="")
+
+A model that was trained with the codec `transform` has learned to get only some channels across each stage boundary.
+`TextModel` replaces the other channels at those layers in the same way.
 
 Legend: B batch of one, T new tokens, D hidden size.
 """
@@ -60,7 +65,10 @@ SOFTMAX_ROWS = 16
 
 @dataclass
 class ScoredText:
-    """The text that was scored last. The choices of a task share their question, and its questions their examples."""
+    """The text that was scored last, with its KV cache, so that the next one can reuse their common prefix.
+
+    In an evaluation task, the choices share their question, and the questions share their examples.
+    """
 
     ids: Sequence[int] = ()
     cache: KVCache = field(default_factory=KVCache)
@@ -99,7 +107,8 @@ class TextModel:
             chat: whether to use the chat template. None: if `is_chat`, or with `system`.
             system: the system message.
         """
-        chat = self.is_chat or bool(system) if chat is None else chat
+        if chat is None:
+            chat = self.is_chat or bool(system)
         ids = self.encode(prompt, chat=chat, system=system)
         tokens = self.tokens(ids, self.default_tokens(ids) if max_tokens is None else max_tokens, sampling)
         return text_pieces(tokens, self.tokenizer.decode, () if chat else ids)
@@ -149,12 +158,14 @@ class TextModel:
             raise ValueError(f"logit_bias has the token {unknown[0]}, which the model does not know.")
         cache = KVCache()
         cached = 0
-        for _ in range(min(max_tokens, longest + 1 - len(ids)) if longest else max_tokens):
+        # The last token is not fed back, so the text may end one token beyond `longest`.
+        new_tokens = min(max_tokens, longest + 1 - len(ids)) if longest else max_tokens
+        for _ in range(new_tokens):
             for _, x_TD in self._pieces(ids, cached, cache):
                 last_1D = x_TD[-1:]
             cached = len(ids)
             logits_1V = self._head(last_1D).float()
-            penalize(logits_1V, [(0, rule, ids, len(prompt))] * rule.changes_logits)
+            penalize(logits_1V, [(0, rule, ids, len(prompt))] if rule.changes_logits else [])
             (token,) = choose_tokens(logits_1V, [rule], [len(ids)])
             if token == NOT_FINITE:
                 raise ValueError("The model computes values that are not finite: its training had diverged.")
@@ -166,12 +177,13 @@ class TextModel:
     def scores(self, ids: Sequence[int], score_from: int, earlier: ScoredText | None = None) -> list[Score]:
         """Return how likely each token from this position on is. The position must be 1 or more.
 
-        What the text has in common with an `earlier` one is not computed again. This one then takes its place.
+        What the text has in common with an `earlier` one is not computed again. `earlier` is then set to this text.
         """
         before = list(ids[:-1])
         cache = KVCache(self.config.sliding_window)
         cached = 0
-        if earlier is not None and self.config.generic is None and not self.config.block:  # others cannot go back
+        if earlier is not None and self.config.generic is None and not self.config.block:
+            # Only the built-in decoder's cache can be cut back. It keeps the common prefix before the scored tokens.
             cached = sum(takewhile(bool, map(eq, earlier.ids, before[: score_from - 1], strict=False)))
             cache = earlier.cache if cached else cache
             for layer in cache.layers.values():
@@ -191,10 +203,11 @@ class TextModel:
         return [read_score(row, 0) for row in torch.cat([score_table(*part, 0) for part in parts]).tolist()]
 
     def _pieces(self, ids: list[int], cached: int, cache: KVCache) -> Iterator[tuple[int, Tensor]]:
-        """Yield where each piece of the tokens after the cached ones ends, and the head's input for it."""
+        """Compute the uncached tokens in pieces. Yield where each piece ends, and the head's input for it."""
         whole_TD = None
         if self.starts_anew(cached, len(ids)):
-            self._hidden(ids[:1], 0, KVCache())  # gradual frequencies stay those of the longest text until a short one
+            # Gradually scaled rotary frequencies stay those of the longest text, until a short text resets them.
+            self._hidden(ids[:1], 0, KVCache())
             cache.stages.clear()
             cache.layers.clear()
             cached = 0
@@ -238,7 +251,10 @@ def _in_parts(values: Tensor, tokens_T: Tensor, rows: int) -> Iterator[tuple[Ten
 
 
 def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:
-    """Do what `transform` does, except for its rounding, which depends on later tokens."""
+    """Replace the channels after the first `kept` as `transform` does, but without its rounding.
+
+    The rounding would depend on later tokens.
+    """
     _, tokens, width = x_BTD.shape
     return torch.cat((x_BTD[..., :kept], filling(ids, width - kept)[:, -tokens:].to(x_BTD.dtype)), -1)
 
@@ -263,7 +279,7 @@ def load_model(
     saved = open_saved_model(source) if isinstance(source, str) else source
     if trained:
         config = saved.required_base() if saved.model.lora_rank else saved.model
-        kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
+        kept = {layer: format_.kept for layer, format_ in saved.boundaries.items() if format_.kept < format_.width}
     else:
         config = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[])
         kept = {}

@@ -33,7 +33,7 @@ ONLY_CONVERTS = (
 
 
 def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool, only_converts: bool = False) -> str:
-    """Return the card of a model or an adapter with this many parameters of this type.
+    """Return the card of a model or an adapter with this many parameters of this dtype.
 
     only_converts: the export is only right for llama.cpp's converter.
     """
@@ -46,7 +46,7 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool,
     }
     if only_converts:  # the Hub would show how to load it with that library
         del metadata["library_name"]
-    if hub := next((one for one in (model, saved.base) if one is not None and is_from_hub(one)), None):
+    if hub := next((source for source in (model, saved.base) if source is not None and is_from_hub(source)), None):
         metadata["base_model"] = hub.pretrained
     if saved.license:  # the Hub refuses a card with a name that it does not know
         known = re.sub(r"\s+", "-", saved.license.strip().lower())

@@ -30,7 +30,7 @@ _GO_TEMPLATE = Template(
 
 
 def modelfile(saved: SavedModel, folder: Path) -> dict[str, str]:
-    """Return the file by its name. There is none for a model that Ollama cannot run, or beside the user's own."""
+    """Return {file name: content}; empty if Ollama cannot run the model, or the user has a Modelfile there."""
     path = folder / MODELFILE
     if saved.boundaries or saved.model.block or (path.is_file() and not path.read_bytes().startswith(HEADER.encode())):
         return {}
@@ -41,8 +41,8 @@ def modelfile(saved: SavedModel, folder: Path) -> dict[str, str]:
         first = "" if beginning is None else tokenizer.decode([beginning], special=True)
         if template := go_template(tokenizer.template, first):
             lines.append(f'TEMPLATE """{template}"""')
-    stops = (tokenizer.decode([one], special=True) for one in saved.end_ids)
-    lines += [f'PARAMETER stop "{one}"' for one in stops if re.fullmatch(r'[^\s"]+', one)]
+    stops = (tokenizer.decode([stop], special=True) for stop in saved.end_ids)
+    lines += [f'PARAMETER stop "{stop}"' for stop in stops if re.fullmatch(r'[^\s"]+', stop)]
     return {MODELFILE: HEADER + "".join(f"{line}\n" for line in lines)}
 
 

@@ -1,4 +1,8 @@
-"""Lets the files of an export appear only when all of them are written."""
+"""Lets the files of an export appear only when all of them are written.
+
+The files are written to a hidden subfolder, under a lock against other exports, and then moved up. So an error or
+Ctrl+C while they are written leaves the folder as it was.
+"""
 
 from __future__ import annotations
 
@@ -62,16 +66,16 @@ def check_folder(folder: Path, *, overwrite: bool) -> None:
 
 def check_writable(folder: Path) -> None:
     """Raise ExportError unless files can be made there. It tries, since permissions do not tell, and leaves nothing."""
-    created = [one for one in (folder, *folder.parents) if not os.path.lexists(one)]
+    created = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
     try:
         folder.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=folder).close()
     except OSError as error:
         raise ExportError(f"{folder} cannot be written: {error.strerror or error}. Name another folder.") from None
     finally:
-        for one in created:
+        for path in created:
             with contextlib.suppress(OSError):
-                one.rmdir()
+                path.rmdir()
 
 
 @contextlib.contextmanager
@@ -88,7 +92,7 @@ def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
 
     Raises ExportError, also for a full disk, and OSError.
     """
-    created = [one for one in (folder, *folder.parents) if not os.path.lexists(one)]
+    created = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
     lock = FileLock(folder / LOCK)
     unfinished = folder / UNFINISHED
     too_full = f"The disk of {folder} is too full for the model's {size(needed)}: make room, or name another folder."
@@ -112,12 +116,15 @@ def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
             shutil.rmtree(unfinished, ignore_errors=True)
             lock.release(delete=True)
         with contextlib.suppress(OSError):  # only empty ones go
-            for one in created:
-                one.rmdir()
+            for path in created:
+                path.rmdir()
 
 
 def _move(unfinished: Path, folder: Path) -> None:
-    """The config goes first and comes last, so a mixture of two models is never loaded."""
+    """Sync the new files, delete the old model's, and move the new ones in.
+
+    The old config is deleted first and the new one arrives last, so a mixture of two models is never loaded.
+    """
     files = sorted(unfinished.iterdir(), key=lambda path: path.name in CONFIGS)
     for path in files:
         with path.open("rb") as file:

@@ -1,4 +1,8 @@
-"""Finds the checkpoint that a user means by a store, a run's output folder, or the folder of one checkpoint."""
+"""Finds the checkpoint that a user means by a store, a run's output folder, or the folder of one checkpoint.
+
+Commands such as `tessera export` take such a *place* as their argument. `find_checkpoint` resolves it to a store, if
+necessary through the run's report, and then chooses a checkpoint in that store.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ MAX_REPORT_BYTES = 256 << 20
 
 @dataclass(frozen=True)
 class Found:
-    """A checkpoint."""
+    """The chosen checkpoint, and the newer ones that were passed over."""
 
     store: Store
     url: str
@@ -95,6 +99,7 @@ def _store_at(place: str) -> tuple[str, str]:
 
 
 def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
+    """Return the URL of the store that a run's report names, and the run's id. The store may have moved since."""
     try:
         report = json.loads(content)
         run = str(report["run_id"])
@@ -106,8 +111,12 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
     if not named:
         raise NoCheckpointError("this run has written no checkpoints.")
     path = local_path(named)
-    paths = () if path is None else (path, f"{MODELS}/{os.path.basename(path)}")
-    for url in [named] if path is None else [url for one in paths for url in nearby(one, place)]:
+    if path is None:
+        urls = [named]
+    else:
+        folders = (path, f"{MODELS}/{os.path.basename(path)}")
+        urls = [url for folder in folders for url in nearby(folder, place)]
+    for url in urls:
         store = Store.open(url)
         if any(_run_of(store, id) == run for id in checkpoint_ids(store)):
             return url, run

@@ -38,7 +38,7 @@ class Weight:
     name: str
     shape: tuple[int, ...]
     dtype: str
-    """A key of TYPES: its type in a file."""
+    """A key of TYPES: its dtype in a file."""
     pieces: Callable[[], Iterable[Floats]]
     """Yields the rows of `row_ranges` in fp32."""
 
@@ -55,11 +55,12 @@ def row_ranges(shape: Sequence[int]) -> list[range]:
 
 
 def narrowed(values: Floats, dtype: str) -> npt.NDArray[Any]:
-    """Return finite values rounded to a type, to the nearest or even one. bf16 is given as its bits."""
+    """Round finite fp32 values to `dtype`, to nearest with ties to even. bf16 is returned as its bits, in uint16."""
     if dtype != "bfloat16":
         with np.errstate(over="ignore", under="ignore"):
             return values.astype(dtype, copy=False)
     bits = values.view(np.uint32)
+    # bf16 is the upper half of fp32. Adding 0x7FFF, and 1 more if that half is odd, rounds to nearest even.
     return ((bits + (0x7FFF + ((bits >> 16) & 1))) >> 16).astype(np.uint16)
 
 
@@ -74,31 +75,39 @@ def weights_of(stored: Mapping[str, StoredTensor]) -> dict[str, Weight]:
     """Return the tensors that have one of TYPES. A quantised matrix is widened, and counts as bf16."""
     types = {theirs: ours for ours, theirs in TYPES.items()} | dict.fromkeys(QUANTIZED, "bfloat16")
 
-    def weight(name: str, one: TensorSource) -> Weight:
-        return Weight(name, one.shape, types[one.dtype], lambda: map(one.floats, row_ranges(one.shape or (1,))))
+    def weight(name: str, source: TensorSource) -> Weight:
+        return Weight(
+            name, source.shape, types[source.dtype], lambda: map(source.floats, row_ranges(source.shape or (1,)))
+        )
 
     names = [name for name in parameter_names(stored) if not name.endswith(ACTIVATION_SCALES)]
-    found = {name: published_tensor(stored.get, name) for name in names}
-    return {name: weight(name, one) for name, one in found.items() if one is not None and one.dtype in types}
+    published = {name: published_tensor(stored.get, name) for name in names}
+    return {
+        name: weight(name, tensor) for name, tensor in published.items() if tensor is not None and tensor.dtype in types
+    }
 
 
 def write_weights(path: Path, weights: Sequence[Weight], advance: Callable[[int], None]) -> None:
     """Write one file; `advance` gets the bytes of each piece. Raises OSError, and ValueError if a value overflows."""
-    weights = sorted(weights, key=lambda one: -DTYPE_BYTES[one.dtype])  # so that all are aligned
+    weights = sorted(weights, key=lambda weight: -DTYPE_BYTES[weight.dtype])  # so that all are aligned
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
     end = 0
-    for one in weights:
-        header[one.name] = {"dtype": TYPES[one.dtype], "shape": one.shape, "data_offsets": [end, end + one.nbytes]}
-        end += one.nbytes
+    for weight in weights:
+        header[weight.name] = {
+            "dtype": TYPES[weight.dtype],
+            "shape": weight.shape,
+            "data_offsets": [end, end + weight.nbytes],
+        }
+        end += weight.nbytes
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     with path.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
-        for one in weights:
-            for piece in one.pieces():
-                values = np.ascontiguousarray(narrowed(piece, one.dtype))
-                if one.dtype == "float16" and np.isinf(values).any():
-                    raise ValueError(f"{one.name} has values that are too large for fp16. Use --dtype bf16.")
+        for weight in weights:
+            for piece in weight.pieces():
+                values = np.ascontiguousarray(narrowed(piece, weight.dtype))
+                if weight.dtype == "float16" and np.isinf(values).any():
+                    raise ValueError(f"{weight.name} has values that are too large for fp16. Use --dtype bf16.")
                 advance(file.write(values.data.cast("B")))
         file.flush()
         fsync_handle(file.fileno(), path.parent)
@@ -108,20 +117,20 @@ def write_shards(folder: Path, weights: Sequence[Weight], shard_bytes: int, adva
     """Write a model as transformers does: one file, or several of at most `shard_bytes` or one tensor, and an index."""
     shards: list[list[Weight]] = []
     room = 0
-    for one in weights:
-        if one.nbytes > room:
+    for weight in weights:
+        if weight.nbytes > room:
             shards.append([])
             room = shard_bytes
-        shards[-1].append(one)
-        room -= one.nbytes
+        shards[-1].append(weight)
+        room -= weight.nbytes
     if len(shards) == 1:
         write_weights(folder / SINGLE, weights, advance)
         return
-    files = {f"model-{number:05d}-of-{len(shards):05d}.safetensors": one for number, one in enumerate(shards, 1)}
+    files = {f"model-{number:05d}-of-{len(shards):05d}.safetensors": shard for number, shard in enumerate(shards, 1)}
     for name, shard in files.items():
         write_weights(folder / name, shard, advance)
     index = {
-        "metadata": {"total_size": sum(one.nbytes for one in weights)},
-        "weight_map": {one.name: name for name, shard in files.items() for one in shard},
+        "metadata": {"total_size": sum(weight.nbytes for weight in weights)},
+        "weight_map": {weight.name: name for name, shard in files.items() for weight in shard},
     }
     (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n")

@@ -1,4 +1,8 @@
-"""Shows samples as the model gets them, with the tokens that count in the loss marked."""
+"""Shows samples as the model gets them, with the tokens that count in the loss marked.
+
+This is the output of `tessera data`. In a sample, a token that does not count in the loss is stored as `~id`, which is
+negative; `plain_ids` undoes that.
+"""
 
 from __future__ import annotations
 
@@ -38,18 +42,18 @@ def show_samples(
 ) -> None:
     """Print the samples with these numbers.
 
-    source: has the samples of a run, if that has been steered.
+    source: has the samples of a run, if its settings were changed while it trained.
     microbatch_of: sample -> its microbatch in a step, counted from 1. The samples' files and rows are then shown, too.
     """
     source = source or configured
-    found = configured.description
+    description = configured.description
     tokenizer = ChatTokenizer(configured.tokenizer)
     places = source.places(numbers, held_out=held_out, most_bytes=MAX_READ_BYTES) if microbatch_of else ()
     place_of = dict(zip(numbers, places, strict=False))
     sample = source.validation_sample if held_out else source.train_sample
     rows_in = source.validation_rows if held_out else source.train_rows
     for number in numbers:
-        columns = rows_in(number)[0].columns if found.columns else {}
+        columns = rows_in(number)[0].columns if description.columns else {}
         ids = _without_padding(sample(number))
         runs = [(bool(counts), list(run)) for counts, run in groupby(ids, lambda token: token >= 0)]
         texts = [(counts, tokenizer.decode(plain_ids(np.array(run)), special=True)) for counts, run in runs]
@@ -61,7 +65,7 @@ def show_samples(
             continue
         name = (
             f"Pair {number // 2 + 1}, {('chosen', 'rejected')[number % 2]}"
-            if found.has_pairs
+            if description.has_pairs
             else f"Sample {number + 1}"
         )
         if microbatch_of:

@@ -1,4 +1,8 @@
-"""A trained model in its checkpoint: its settings, its tokenizer, and where its weights are. Does not import torch."""
+"""A trained model in its checkpoint: its settings, its tokenizer, and where its weights are. Does not import torch.
+
+Export and generation begin with `open_saved_model`, or with `with_saved_model`, which falls back to an older checkpoint
+if the newest turns out to be damaged. The *base* is the pretrained model that the run has started from.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +45,9 @@ class SavedModel:
     model: ModelConfig
     """The model's config, as the run had it."""
     base: ModelConfig | None
-    """The same with the place where the pretrained model is now; None without one, or if it was not found."""
+    """`model` with the place where the pretrained model is now; None without one, or if it was not found."""
     boundaries: dict[int, TransformFormat]
-    """The boundaries that are a part of the model, by the layer before each."""
+    """Layer -> the boundary after it, where the codec `transform` has become a part of the model."""
     seq_len: int
     tokenizer: ChatTokenizer
     is_chat: bool
@@ -51,7 +55,7 @@ class SavedModel:
     end_ids: tuple[int, ...]
     data: DataConfig = dataclasses.field(default_factory=DataConfig)
     license: str = ""
-    """What the page of an open run has promised."""
+    """The model's licence, as the page of an open run has promised it."""
 
     @property
     def context(self) -> int:

@@ -19,7 +19,10 @@ def without_control_codes(text: str) -> str:
 
 
 class TextDecoder:
-    """Takes the tokens that follow those `before`, one at a time. Each costs the same, however long the text is."""
+    """Decodes the tokens that follow `before`, one at a time. Each costs the same, however long the text is.
+
+    It decodes the waiting tokens together with the few that were shown last, and returns the text that they add.
+    """
 
     def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()) -> None:
         self._decode = decode

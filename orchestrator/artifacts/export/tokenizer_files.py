@@ -1,4 +1,8 @@
-"""The tokenizer of an export, which begins a text as the model's training did."""
+"""The tokenizer of an export, which begins a text as the model's training did.
+
+Training may put tokens before each text (its *opening*), such as a separator, that the tokenizer alone would not add.
+The exported files add the same ones, and have the settings that transformers, llama.cpp and Ollama need.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +106,7 @@ def _trained_opening(saved: SavedModel) -> list[int]:
 
 
 def _settings(saved: SavedModel, settings: dict[str, Any]) -> dict[str, Any]:
+    """Adjust the content of tokenizer_config.json to the trained model, in place, and return it."""
     tokenizer = saved.tokenizer
     if not saved.is_chat:  # programs take a template as a sign of a chat model
         del settings["chat_template"]

@@ -1,6 +1,7 @@
 """Makes sure that a trained model runs with the code that it was trained with: its block, and its codec's layers.
 
-A checkpoint has only the hashes of that code. With other code, its parameters would give another model.
+A checkpoint has only the hashes of that code. With other code, its parameters would give another model. Such
+code from the user is called a *part*. Export, generation and serving call `with_trained_parts` before they build.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The tensors of an export, under the names of transformers and peft: from the checkpoint, or merged with the base."""
+"""The tensors of an export, under the names of transformers and peft: from the checkpoint, or merged with the base.
+
+Each is a `Weight`, whose values are read only while it is written. Without LoRA they come from the checkpoint. With
+LoRA, the frozen weights come from the *base*, the pretrained model, and the adapters are added to them. A `Stored` (a
+*place*) says under which name and in which form a parameter appears in transformers' files.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ from sharding.pretrained.stage_tensors import (
 from sharding.pretrained.stored import stored_tensors
 
 ORIGINAL = "original"
-"""The value that, in the place of a type, gives each tensor the type that it has in the pretrained model."""
+"""In place of a dtype, this gives each tensor the dtype that it has in the pretrained model."""
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
@@ -64,7 +69,7 @@ def trained_weight(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Weig
 def adapter_weights(saved: SavedModel) -> list[Weight]:
     """Return LoRA's matrices."""
     shapes = parameter_shapes(saved.model, whole_stage(saved.model))
-    weights = [trained_weight(saved, name, one) for name, one in shapes.items() if is_adapter(name)]
+    weights = [trained_weight(saved, name, shape) for name, shape in shapes.items() if is_adapter(name)]
     for end, module in modules_with_rows(saved.model).items():
         rows = saved.model.vocab_size, saved.model.trained_tokens, _changed_rows(saved, end)
         weights += row_adapter(module, *rows, is_embedding=end == "embedding")
@@ -73,7 +78,7 @@ def adapter_weights(saved: SavedModel) -> list[Weight]:
 
 def modules_with_rows(model: ModelConfig) -> dict[str, str]:
     """Return transformers' names of the embedding and the head by ours, if some of their rows are trained."""
-    paths = [one.path for one in model.generic.tables] if model.generic else [EMBEDDING, HEAD]
+    paths = [table.path for table in model.generic.tables] if model.generic else [EMBEDDING, HEAD]
     ends = zip(("embedding", "head"), paths, strict=True)
     return {end: path.removesuffix(".weight") for end, path in ends if model.trained_tokens}
 
@@ -86,7 +91,7 @@ def _changed_rows(saved: SavedModel, end: str) -> Floats:
 def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     """Return the tensors of the whole model, with any adapters merged, and whether its head is its embedding.
 
-    Without a `dtype`, they have the types of the pretrained model if that loses nothing, and else fp32.
+    Without a `dtype`, they have the dtypes of the pretrained model if that loses nothing, and else fp32.
     Raises CheckpointError, PretrainedError.
     """
     model = saved.model
@@ -108,10 +113,13 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     if is_tied and head not in original:
         del weights[head]
     if model.generic:  # its config also names the parts that no stage has, such as an encoder of images
-        weights |= {name: one for name, one in original.items() if name not in weights}
+        weights |= {name: weight for name, weight in original.items() if name not in weights}
     buffers = _buffer_types(model, places, original)
-    typed = _in_type(saved, [one for name, one in weights.items() if name not in buffers], dtype, original)
-    return [*typed, *(dataclasses.replace(weights[name], dtype=one) for name, one in buffers.items())], is_tied
+    typed = _in_type(saved, [weight for name, weight in weights.items() if name not in buffers], dtype, original)
+    return [
+        *typed,
+        *(dataclasses.replace(weights[name], dtype=own_dtype) for name, own_dtype in buffers.items()),
+    ], is_tied
 
 
 def _original(saved: SavedModel) -> dict[str, Weight]:
@@ -124,26 +132,30 @@ def _original(saved: SavedModel) -> dict[str, Weight]:
 
 
 def _in_type(saved: SavedModel, weights: list[Weight], dtype: str, original: dict[str, Weight]) -> list[Weight]:
+    """Return the weights in `dtype`. If that is empty, use the base's dtypes where no value changes, or else fp32."""
     model = saved.model
     if dtype == ORIGINAL:
         if not model.is_pretrained:
             raise PretrainedError("This model has not started from a pretrained one. Leave --dtype original out.")
         original = original or _base_weights(saved.required_base())
-        usual = max(original.values(), key=lambda one: one.nbytes)  # for a head that was tied
-        return [dataclasses.replace(one, dtype=original.get(one.name, usual).dtype) for one in weights]
+        usual = max(original.values(), key=lambda weight: weight.nbytes)  # for a head that was tied
+        return [dataclasses.replace(weight, dtype=original.get(weight.name, usual).dtype) for weight in weights]
     if dtype:
         return _typed(weights, dtype)
-    candidates = [_typed(weights, one) for one in ("bfloat16", "float16") if model.pretrained_hash]
+    candidates = [_typed(weights, narrow) for narrow in ("bfloat16", "float16") if model.pretrained_hash]
     if original:
-        candidates = [[dataclasses.replace(one, dtype=original.get(one.name, one).dtype) for one in weights]]
-    return next((one for one in candidates if all(map(_is_exact, one))), _typed(weights, "float32"))
+        candidates = [
+            [dataclasses.replace(weight, dtype=original.get(weight.name, weight).dtype) for weight in weights]
+        ]
+    return next((typed for typed in candidates if all(map(_is_exact, typed))), _typed(weights, "float32"))
 
 
 def _typed(weights: Sequence[Weight], dtype: str) -> list[Weight]:
-    return [dataclasses.replace(one, dtype=dtype) for one in weights]
+    return [dataclasses.replace(weight, dtype=dtype) for weight in weights]
 
 
 def _is_exact(weight: Weight) -> bool:
+    """Whether rounding a weight to its dtype changes no value."""
     pieces = () if weight.dtype == "float32" else weight.pieces()
     return all(np.array_equal(widened(narrowed(piece, weight.dtype)), piece) for piece in pieces)
 
@@ -153,7 +165,7 @@ def _are_equal(first: Weight, second: Weight) -> bool:
 
 
 def _is_here(base: ModelConfig) -> bool:
-    """Whether this machine has a model's weights. They are not downloaded only to see their types."""
+    """Whether this machine has a model's weights. They are not downloaded only to see their dtypes."""
     if is_folder(base.pretrained):
         return True
     if cached_file(base.pretrained, base.revision, "config.json") is None:
@@ -166,7 +178,7 @@ def _base_weights(base: ModelConfig) -> dict[str, Weight]:
     files = WeightFiles.of(base.pretrained, base.revision)
     pin = "" if is_folder(base.pretrained) else base.pretrained_hash  # `locate_base` has compared a folder
     paths = [files.verified(file, pin) for file in files.names]
-    return weights_of({name: one for path in paths for name, one in stored_tensors(path).items()})
+    return weights_of({name: tensor for path in paths for name, tensor in stored_tensors(path).items()})
 
 
 def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str, Weight]:
@@ -181,12 +193,13 @@ def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str
 
 
 def _frozen(model: ModelConfig, original: dict[str, Weight], place: Stored) -> Weight:
+    """Return the base's tensor for a place. Raises PretrainedError if it is missing or has another shape."""
     wanted = place.name
     shape = place.shape
-    found = next((original[one] for one in stored_names(model, wanted) if one in original), None)
-    if found is None or found.shape != shape:
+    weight = next((original[name] for name in stored_names(model, wanted) if name in original), None)
+    if weight is None or weight.shape != shape:
         raise PretrainedError(f"The model {model.pretrained} has no tensor {wanted} of shape {shape}.")
-    return dataclasses.replace(found, name=wanted)
+    return dataclasses.replace(weight, name=wanted)
 
 
 def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, tuple[int, ...]]) -> Weight:
@@ -204,7 +217,7 @@ def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, t
         down = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_A.weight", (rank, inputs))])
         up = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_B.weight", (outputs, rank))])
         if stored_place(model, name, shapes[name]).transposed:
-            up, down = down.T, up.T
+            up, down = down.T, up.T  # (B A)^T = A^T B^T
         for rows, values in zip(row_ranges(frozen.shape), frozen.pieces(), strict=True):
             change = up[rows.start : rows.stop] @ down * np.float32(model.lora_alpha / rank)
             yield np.where(change == 0, values, values + change)  # adding 0 would change the sign of -0
@@ -221,8 +234,8 @@ def as_stored(parameters: Sequence[Weight], place: Stored) -> Weight:
         return parameters[0]
 
     def pieces() -> Iterator[Floats]:
-        for one in parameters:
-            values = np.concatenate([*one.pieces()])
+        for weight in parameters:
+            values = np.concatenate([*weight.pieces()])
             if place.terms > 1:
                 values = values.reshape(place.terms, -1).sum(0)
             yield values.T if place.transposed else values
@@ -231,12 +244,12 @@ def as_stored(parameters: Sequence[Weight], place: Stored) -> Weight:
 
 
 def _buffer_types(model: ModelConfig, places: Mapping[str, Stored], original: Mapping[str, Weight]) -> dict[str, str]:
-    """Return the types of the tensors that are no weights, by name. Rounding them would choose other experts."""
+    """Return the dtypes of the tensors that are no weights, by name. Rounding them would choose other experts."""
     if not model.generic:
         return {}
-    found = {name: one.dtype for name, one in original.items() if one.dtype == "int64"}
+    dtypes = {name: weight.dtype for name, weight in original.items() if weight.dtype == "int64"}
     for name, place in places.items():
         if place.terms == EXACT_TERMS:
             exact = "int64" if model.generic.find(name)[0].is_integer else "float32"
-            found[place.name] = original[place.name].dtype if place.name in original else exact
-    return found
+            dtypes[place.name] = original[place.name].dtype if place.name in original else exact
+    return dtypes

@@ -1,4 +1,8 @@
-"""Writes the model of a torch checkpoint as a folder of transformers, with its config and its tokenizer."""
+"""Writes the model of a torch checkpoint as a folder of transformers, with its config and its tokenizer.
+
+This is `tessera import`, whose result can be named in `model.pretrained`. `saved_tensors.py` reads the checkpoint, and
+`model_weights.py` picks out the model's tensors and checks them against the config.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds the weights of a model among all tensors of a checkpoint, and checks them against the model's config."""
+"""Finds the weights of a model among all tensors of a checkpoint, and checks them against the model's config.
+
+A checkpoint may also have an optimizer, several models, and names that wrappers have prefixed. `model_weights` finds
+the model by the name of its embedding, strips the prefixes, and returns the tensors as transformers' files would have
+them.
+"""
 
 from __future__ import annotations
 
@@ -86,17 +91,19 @@ def _tied(state: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def _without_ties(tensors: Tensors, state: Mapping[str, Tensor]) -> dict[str, SavedTensor]:
-    found = dict(tensors)
+    """Return the tensors without the further names of tied ones. Raises CheckpointError if tied tensors differ."""
+    remaining = dict(tensors)
     for name, first in _tied(state).items():
-        copy = found.pop(name, None)
-        if copy is not None and first in found and not torch.equal(copy.read(), found[first].read()):
+        copy = remaining.pop(name, None)
+        if copy is not None and first in remaining and not torch.equal(copy.read(), remaining[first].read()):
             raise CheckpointError(
                 f"The config ties {name} to {first}, but they differ: set tie_word_embeddings to false."
             )
-    return found
+    return remaining
 
 
 def _check_fit(tensors: Tensors, expected: Mapping[str, Tensor], optional: Collection[str]) -> None:
+    """Raise CheckpointError unless the tensors have the expected names and shapes, and a dtype that can be saved."""
     for name, tensor in tensors.items():
         if name not in expected:
             raise CheckpointError(
@@ -127,12 +134,12 @@ def _as_in_files(tensors: Tensors, model: Any) -> dict[str, SavedTensor]:
     def read(layer: str, name: str) -> Tensor:
         return converted(layer)[name]
 
-    found = {}
+    in_files = {}
     for layer, names in layers.items():
         empty = {name: torch.empty(tensors[name].shape, dtype=tensors[name].dtype, device="meta") for name in names}
         for name, value in _as_saved(model, empty).items():
-            found[name] = SavedTensor(tuple(value.shape), value.dtype, partial(read, layer, name))
-    return found
+            in_files[name] = SavedTensor(tuple(value.shape), value.dtype, partial(read, layer, name))
+    return in_files
 
 
 def _weight(name: str, tensor: SavedTensor) -> Weight:
@@ -148,7 +155,7 @@ def _weight(name: str, tensor: SavedTensor) -> Weight:
 
 
 def main_type(weights: Collection[Weight]) -> str:
-    """Return the type that most bytes of the weights have."""
+    """Return the dtype that most bytes of the weights have."""
     sizes: Counter[str] = Counter()
     for weight in weights:
         sizes[weight.dtype] += weight.nbytes

@@ -1,4 +1,9 @@
-"""Reads the tensors of `torch.distributed.checkpoint` and of `torch.save`, one at a time and without running code."""
+"""Reads the tensors of `torch.distributed.checkpoint` and of `torch.save`, one at a time and without running code.
+
+`tessera import` reads files that may come from anybody, and a pickle can run code. So `torch.load` takes only weights,
+and the metadata of a distributed checkpoint is unpickled into inert records. In such a checkpoint, each rank has saved
+a *chunk* of a tensor, and `_assembled` joins them.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +89,7 @@ def _load(source: Path | io.BytesIO, path: Path, *, mmap: bool = False) -> Any:
 
 
 class _Record:
-    """Stands for every class and function that a pickle names. It only keeps what it is given."""
+    """A stand-in for every class and function that a pickle names. It only stores the pickled state."""
 
     def __init__(self, *arguments: Any) -> None:
         self.state: Any = None
@@ -126,6 +131,7 @@ def _of_distributed(folder: Path) -> dict[str, SavedTensor]:
 
 
 def _described_tensors(metadata: Mapping[str, Any], folder: Path) -> Iterator[tuple[str, SavedTensor]]:
+    """Yield the name and a lazy reader of each tensor that the unpickled metadata describes."""
     places = {
         (index.state["fqn"], index.state.get("offset")): place.state
         for index, place in metadata["storage_data"].items()
@@ -151,6 +157,7 @@ def _described_tensors(metadata: Mapping[str, Any], folder: Path) -> Iterator[tu
 
 
 def _assembled(name: str, shape: tuple[int, ...], dtype: torch.dtype, chunks: list[_Chunk]) -> Tensor:
+    """Read a tensor from its chunks. Raises CheckpointError unless they fill all of it."""
     whole = torch.empty(shape, dtype=dtype)
     is_filled = torch.zeros(shape, dtype=torch.bool)
     for chunk in chunks:

@@ -1,4 +1,8 @@
-"""Gives the dense Llama and Qwen3 of torchtitan the names and the layout that transformers has."""
+"""Gives the dense Llama and Qwen3 of torchtitan the names and the layout that transformers has.
+
+`tessera import` needs three conversions: renaming, splitting fused matrices, and for Llama reordering the rows of the
+query and key matrices, because the two libraries pair different channels in their rotary embeddings.
+"""
 
 from __future__ import annotations
 
@@ -43,17 +47,17 @@ def from_torchtitan(tensors: Mapping[str, SavedTensor], config: Any) -> dict[str
             f"Of torchtitan's models, only Llama and the dense Qwen3 are read, but not {config.model_type}: "
             "use its own conversion for Hugging Face."
         )
-    found = {}
+    converted = {}
     for name, tensor in tensors.items():
         layer = _LAYER.fullmatch(name.replace(".qkv_linear.", "."))
         if layer is None:
-            found[ENDS.get(name, name)] = tensor
+            converted[ENDS.get(name, name)] = tensor
             continue
         for module, part in _unfused(layer[2], tensor, config):
             if module in ("attention.wq", "attention.wk") and ROTATES_NEIGHBOURS[config.model_type]:
                 part = _changed(part, part.shape, partial(_in_halves, head_dim=config.head_dim))
-            found[f"model.layers.{layer[1]}.{IN_LAYER.get(module, module)}.weight"] = part
-    return found
+            converted[f"model.layers.{layer[1]}.{IN_LAYER.get(module, module)}.weight"] = part
+    return converted
 
 
 def _unfused(module: str, tensor: SavedTensor, config: Any) -> Iterator[tuple[str, SavedTensor]]:
@@ -74,6 +78,7 @@ def _unfused(module: str, tensor: SavedTensor, config: Any) -> Iterator[tuple[st
 
 
 def _changed(tensor: SavedTensor, shape: tuple[int, ...], change: Callable[[Tensor], Tensor]) -> SavedTensor:
+    """Return a tensor that applies `change` and takes `shape` when it is read."""
     return SavedTensor(shape, tensor.dtype, lambda: change(tensor.read()).reshape(shape))
 
 

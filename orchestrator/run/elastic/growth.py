@@ -115,8 +115,10 @@ class Growth:
                 self._avoided_until[participant.node] = now + participant.notice_s + AFTER_NOTICE_S
             elif participant.phase == RunPhase.LEFT:  # a user has sent it away
                 # It is not replaced, so the run wants one worker or one spare less.
-                self._workers = max(self._stages, self._workers - (not participant.is_spare))
-                self._spares = max(0, self._spares - participant.is_spare)
+                if participant.is_spare:
+                    self._spares = max(0, self._spares - 1)
+                else:
+                    self._workers = max(self._stages, self._workers - 1)
             elif (
                 participant.phase in (RunPhase.STOPPED, RunPhase.FINISHED, RunPhase.FAILED)
                 and not participant.is_at_fault
