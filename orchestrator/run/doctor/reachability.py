@@ -1,7 +1,7 @@
-"""Whether this machine reaches the participants of a run, and whether they can connect to it: it asks them to try.
+"""Checks whether this machine reaches the participants of a run, and whether they can connect to it.
 
-The machine's own address does not show it: a public one may be behind a firewall, and a private one may have a
-forwarded port.
+The machine's own address does not show the latter: a public one may be behind a firewall, and a private one may have a
+forwarded port. So `reachable` listens on the port, and asks the participants to *dial back* with a random nonce.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ def _dial_back(listen: ListenAddress, port: int, greeter: Greeter, addresses: Se
     except OSError:  # the participant reports it when it starts
         return None
     with listener:
-        found = greet_all(replace(greeter, dial_back=dial_back_request(port, nonce)), addresses)
-        asked = sum(one.level is Level.GOOD for one in found)
+        findings = greet_all(replace(greeter, dial_back=dial_back_request(port, nonce)), addresses)
+        asked = sum(finding.level is Level.GOOD for finding in findings)
         hosts = _answers(listener, answer_prefix(nonce), asked)
     return join_address(hosts[0], port) if len(hosts) == asked and len(set(hosts)) == 1 else None
 
