@@ -15,8 +15,7 @@ from checkpoint.format.names import NAME_CHARACTERS
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, encode
 
 SEALED_VERSION = 3
-"""The format version of the manifest and the indexes. Plain checkpoints stay at version 2, which earlier releases
-read."""
+"""The format version of the manifest and the indexes. Plain checkpoints have version 2."""
 MAX_TRUSTEES = 32
 TAG_BYTES = 16
 """Each encrypted block is this much longer than its values."""

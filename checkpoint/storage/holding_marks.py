@@ -30,7 +30,7 @@ def from_marks(names: Iterable[object]) -> list[Holding]:
 
 
 def in_manifest(manifest: Manifest) -> list[Holding]:
-    """Return what was held when a checkpoint was written. Those of old releases do not say."""
+    """Return what was held when a checkpoint was written; nothing if its manifest does not say."""
     names = manifest.protocol.get(HOLDINGS)
     return from_marks(names) if isinstance(names, list) else []
 

@@ -23,7 +23,7 @@ def dropout_defaults(config: RunConfig, given: Collection[str]) -> dict[str, obj
         raise ConfigError(str(error)) from None
     invited = ticket_settings(config)
     is_on = config.model.dropout if "model.dropout" in given else invited.get("model.dropout", not invited)
-    # Without its rate, the settings are those that earlier releases have signed.
+    # A stored run without dropout has signed a rate of 0, so its sites have to come to that again.
     return {"model.dropout": True} if is_on else {"model.attention_dropout": 0.0}
 
 

@@ -13,8 +13,7 @@ from pathlib import Path
 
 from rich import filesize
 
-from actors.participant.storage.participant_folder import LOCK
-from actors.participant.storage.state_dir import KEPT, kept_stores
+from actors.participant.storage.state_dir import KEPT, LOCK, kept_stores
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import key_name

@@ -13,7 +13,7 @@ import yaml
 import tessera
 from benchmarks.families.tiny_models import tiny_config
 from checkpoint.format.manifest import parse_manifest
-from orchestrator.artifacts.saved import changed_settings
+from orchestrator.artifacts.saved import saved_settings
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.run.preparation.continued_config import load_for
@@ -131,8 +131,8 @@ def test_a_mesh_with_a_kill_has_the_losses_of_one_process_with_other_microbatche
 def test_a_checkpoint_from_before_dropout_resumes_without_it(monkeypatch):
     write_config("gpt2", resid_pdrop=0.5)
     tessera.testing.simulate(RUN, ["model.config=config.json"])
-    parsed = changed_settings._parsed
-    monkeypatch.setattr(changed_settings, "_parsed", lambda text: parsed(text.replace("\n  dropout: true", "")))
+    parsed = saved_settings._parsed
+    monkeypatch.setattr(saved_settings, "_parsed", lambda text: parsed(text.replace("\n  dropout: true", "")))
     for named in ([], ["model.config=config.json"]):
         assert not load_for("simulate", None, [*named, "checkpoint.resume=store", "train.steps=9"]).model.has_dropout
 

@@ -9,7 +9,7 @@ import yaml
 from actors.interface.spec import step_setup
 from actors.steps.shared.save_costs import follows_cost
 from checkpoint.format.manifest import parse_manifest
-from orchestrator.artifacts.saved.changed_settings import saved_values
+from orchestrator.artifacts.saved.saved_settings import saved_values
 from orchestrator.club.host_config import host_config
 from orchestrator.config.inherited import plain_settings
 from orchestrator.config.loading import as_yaml

@@ -12,13 +12,12 @@ from pathlib import Path
 
 from actors.interface.errors import CannotStartError
 from actors.interface.spec import STATES, ParticipantSpec, step_setup
-from actors.participant.storage.state_dir import folder_of
+from actors.participant.storage.state_dir import LOCK, folder_of
 from checkpoint.storage.atomic_file import delete_unfinished
 from checkpoint.storage.file_lock import FileLock
 from sharding.parallel import rendezvous_folder
 
 # Names in the folder.
-LOCK = "lock"
 PORT = "port"
 IN_LAN = "in-lan"
 SCRATCH = "scratch"

@@ -35,6 +35,8 @@ DECLARED_BOX = "declared.box"
 """Marks the `joined_folder` of a box that its lab has declared."""
 HEARD = "heard.members"
 """A folder in a `joined_folder`. Until its run has begun, a participant leaves a file for each member who calls."""
+LOCK = "lock"
+"""The file in a participant's folder that its process keeps locked."""
 
 
 def mail_folder(folder: Path) -> Path:

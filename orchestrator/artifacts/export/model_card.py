@@ -9,7 +9,8 @@ import yaml
 
 from orchestrator.artifacts.export.base_model import base_name, is_from_hub
 from orchestrator.artifacts.export.saved_model import SavedModel
-from orchestrator.artifacts.saved.changed_settings import samples_per_step, saved_settings
+from orchestrator.artifacts.saved.saved_data import samples_per_step
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.telemetry.format.text import count, shorten
 from sharding.config import ModelConfig
 from sharding.plan.frozen_sizes import ROUNDED

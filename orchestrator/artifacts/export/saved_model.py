@@ -19,8 +19,8 @@ from checkpoint.reader import Reader, open_checkpoint
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.base_model import base_name, end_ids, locate_base
 from orchestrator.artifacts.export.places import Found, find_checkpoint
-from orchestrator.artifacts.saved.changed_settings import Settings, saved_settings
 from orchestrator.artifacts.saved.loaded_tokenizer import is_chat_model, load_tokenizer
+from orchestrator.artifacts.saved.saved_settings import Settings, saved_settings
 from orchestrator.artifacts.seals.consent import own_keys
 from orchestrator.data.config import DataConfig
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer

@@ -12,7 +12,8 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.loss_settings import CODE, MEASURE, changed_setting
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
-from orchestrator.artifacts.saved.changed_settings import is_same_corpus, saved_settings, validation_of
+from orchestrator.artifacts.saved.saved_data import is_same_corpus, validation_of
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.shareable import shareable

@@ -2,46 +2,39 @@
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import lru_cache
 from operator import attrgetter
 from typing import Any
-
-from omegaconf import OmegaConf
 
 from actors.run_events.resuming import SettingChanged
 from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.artifacts.migrations import format_1
-from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
+from orchestrator.artifacts.migrations.tokenizers import was_read_otherwise
+from orchestrator.artifacts.saved.saved_data import (
+    has_other_tokens,
+    has_same_training_samples,
+    is_same_corpus,
+    next_sample,
+    samples_per_step,
+    validation_of,
+)
+from orchestrator.artifacts.saved.saved_settings import Settings, saved_settings
 from orchestrator.artifacts.saved.saved_tokenizer import advice
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import config_fields
-from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import has_other_ids, has_same_samples, has_same_tokens, holds_out
-from orchestrator.data.samples.mix import shares_of
-from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.migrations.stored_settings import completed_sections
 from sharding.architecture import BALANCE_SWITCH, BALANCE_WEIGHTS, Architecture, parse_architecture
 from sharding.block_layers import parse_block_layers
 from sharding.codec_ends import parse_codec_ends
 from sharding.codecs.formats import codec_method
-from sharding.columns import Column
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import adapted_matrices
 from sharding.plan.schedule_table import parse_schedule_table
 from sharding.plan.steering import CHECKPOINT_INTERVAL, History, StepSettings
 from sharding.train_config import TrainConfig
-
-Settings = dict[str, dict[str, Any]]
-"""Section -> setting -> value."""
 
 EQUAL = (
     ("model", "block"),
@@ -127,134 +120,6 @@ _SETTINGS_OF_THEIR_OWN = ("pad_token_id", "vocab_size", BALANCE_SWITCH, *BALANCE
 OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 
-def saved_settings(manifest: Manifest) -> Settings:
-    """Return the settings of the run that wrote a checkpoint, by today's names, if they can be read."""
-    found = copy.deepcopy(_parsed(manifest.config))
-    sections = found if isinstance(found, dict) else {}
-    stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
-    return completed_sections(format_1.with_meant_settings(manifest, stored)) if stored else {}
-
-
-def saved_values(manifest: Manifest) -> dict[str, Any]:
-    """Return the settings of a checkpoint that this release still has, by key."""
-    saved = saved_settings(manifest)
-    found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
-    return {key: value for key, value in found.items() if key in config_fields()}
-
-
-@lru_cache(maxsize=16)
-def _parsed(config: str) -> object:
-    try:
-        return OmegaConf.to_container(OmegaConf.create(config))
-    except Exception:  # neither yaml nor omegaconf has a common exception
-        return None
-
-
-def samples_per_step(train: dict[str, Any]) -> int:
-    """Return the samples of a step from the `train` section of a config; 0 if it lacks them."""
-    return int(train.get("num_microbatches", 0)) * int(train.get("microbatch_size", 0))
-
-
-def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
-    """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
-    before = manifest.data_position.get("fingerprint")
-    now = config.data.fingerprint
-    if not before or not now or before == now or differs_only_by_columns(manifest, config):
-        return True
-    if format_1.has_opaque_fingerprint(manifest):
-        return format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
-    return has_same_samples(str(before), now) and not _has_other_tokens(manifest, config)
-
-
-def saved_columns(manifest: Manifest) -> list[str]:
-    """Return the names of the columns that the loss of a checkpoint's run has read."""
-    return [Column.parse(written).name for written in saved_settings(manifest).get("train", {}).get("columns", ())]
-
-
-def differs_only_by_columns(manifest: Manifest, config: RunConfig) -> bool:
-    """Whether the run has the unchanged rows of the checkpoint's run, but reads other columns of them."""
-    return config.data.same_samples == f"{manifest.data_position.get('fingerprint')} {config.data.fingerprint}"
-
-
-def has_same_training_samples(manifest: Manifest, config: RunConfig) -> bool:
-    """Whether the run trains on the samples of the checkpoint's run, although `data.validation` may differ.
-
-    One hash covers the division into samples and the validation, so the settings have to tell them apart. That also
-    works at a site without the corpus. Pairs are scored with their validation; see `has_other_validation`.
-    """
-    if is_same_corpus(manifest, config):
-        return True
-    return not config.train.has_pairs and has_other_validation(manifest, config)
-
-
-def has_other_validation(manifest: Manifest, config: RunConfig) -> bool:
-    """Whether data that are not those of the checkpoint's run differ from them only in `data.validation`."""
-    if (
-        format_1.has_opaque_fingerprint(manifest)
-        or _has_other_tokens(manifest, config)
-        or has_earlier_invitation(config)
-    ):
-        return False
-    saved = saved_settings(manifest)
-    if not saved or saved["train"]["objective"] != config.train.objective:
-        return False
-    before = saved["data"]
-    now = as_dict(config)["data"]
-    length = with_saved_rows(manifest, config.train).row_lengths[0]
-    is_cut_alike = length == config.train.row_lengths[0] and all(
-        before[key] == now[key] for key in ("packing", "shuffle")
-    )
-    if config.train.teaches:  # it has no weights, and holds out no share
-        return is_cut_alike and saved["train"]["similar_questions"] == config.train.similar_questions
-    return (
-        is_cut_alike
-        and _has_same_weights(before["mix"], now["mix"])
-        and saved_holdout(manifest) == _holdout(now, config.data.fingerprint, length)
-        and bool(before["validation"] or now["validation"] or now["earlier_holdout"])
-    )
-
-
-def saved_holdout(manifest: Manifest) -> float:
-    """Return the fraction of its corpus on which a checkpoint's run has not trained. Raises KeyError."""
-    length = with_saved_rows(manifest, TrainConfig()).row_lengths[0]
-    return _holdout(saved_settings(manifest)["data"], str(manifest.data_position["fingerprint"]), length)
-
-
-def _holdout(data: dict[str, Any], fingerprint: str, length: int) -> float:
-    """A member without the corpus may lack `data.validation`, but the fingerprint of a single source shows it."""
-    is_bare = data.get("source") == NO_CORPUS and not data["mix"]
-    has_validation = data["validation"] or (is_bare and not holds_out(fingerprint, length, data["holdout"]))
-    return float(data["earlier_holdout"] if has_validation else data["holdout"])
-
-
-def _has_same_weights(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
-    """Whether two mixes of the same corpora give each the same share. Folders may have moved, or got other names."""
-    if len(before) < 2 and len(now) < 2:
-        return True
-    names = [[str(one["source"]).rstrip("/").rpartition("/")[2] for one in mix] for mix in (before, now)]
-    shares = [shares_of([one["weight"] for one in mix]) for mix in (before, now)]
-    if sorted(names[0]) != sorted(names[1]) or names[0] == names[1]:
-        return shares[0] == shares[1]
-    return sorted(zip(names[0], shares[0], strict=True)) == sorted(zip(names[1], shares[1], strict=True))
-
-
-def with_saved_rows(manifest: Manifest, train: TrainConfig) -> TrainConfig:
-    """Return the settings with the checkpoint's length of rows, and its earlier ones. Raises KeyError."""
-    saved = saved_settings(manifest)["train"]
-    return replace(train, seq_len=int(saved["seq_len"]), earlier_rows=saved.get("earlier_rows", ""))
-
-
-def next_sample(manifest: Manifest, config: RunConfig) -> int:
-    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus."""
-    if not (format_1.keeps_position_in_any_corpus(manifest) or has_same_training_samples(manifest, config)):
-        return 0
-    samples = manifest.data_position.get("samples")
-    if isinstance(samples, int):
-        return samples
-    batch = samples_per_step(saved_settings(manifest).get("train", {})) or samples_per_step(vars(config.train))
-    return manifest.id.commit * batch  # format 1 does not have the number of samples
-
-
 def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingChanged]:
     """Yield each setting that differs from the checkpoint's run, with what that means.
 
@@ -270,7 +135,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     for section, key in EQUAL:
         old = before.get(section, {}).get(key)
         new = now[section][key]
-        if key == "seq_len" and _has_other_tokens(manifest, config):  # no sample of them was trained yet
+        if key == "seq_len" and has_other_tokens(manifest, config):  # no sample of them was trained yet
             continue
         if key == "seq_len" and config.train.row_lengths[-2:] == (old, new) and new > old:
             yield SettingChanged("train.seq_len", str(old), str(new), LONGER_ROWS)
@@ -296,7 +161,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     yield from _edited_schedule(manifest, before, config)
     if not has_same_training_samples(manifest, config):
         data = before.get("data", {})
-        if _has_other_tokens(manifest, config):  # the validation is not to blame
+        if has_other_tokens(manifest, config):  # the validation is not to blame
             data = data | {"validation": now["data"]["validation"]}
         yield _changed_corpus(data, now["data"], next_sample(manifest, config))
     elif not is_same_corpus(manifest, config):
@@ -369,15 +234,6 @@ def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:
     if will_be <= JUMP * was or new.optimizer.schedule_start == updates:
         return f", and goes from {was:.3g} to {will_be:.3g}"
     return f", and jumps from {was:.3g} to {will_be:.3g}; optimizer.schedule_start={updates} would warm it up again"
-
-
-def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
-    before = str(manifest.data_position.get("fingerprint", ""))
-    now = config.data.fingerprint
-    if format_1.has_opaque_fingerprint(manifest) or not (before and now) or differs_only_by_columns(manifest, config):
-        return False
-    has_other_files = has_other_ids(before, now, config.data.tokenizer_hash) and not has_earlier_invitation(config)
-    return has_other_files or not has_same_tokens(before, now)
 
 
 def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
@@ -526,12 +382,6 @@ def _about_samples(key: str, before: dict[str, Any], now: dict[str, Any]) -> str
     return "; ".join(filter(None, [MEANINGS["train", "seed"] if key == "seed" else step, validation]))
 
 
-def validation_of(train: dict[str, Any]) -> TrainConfig:
-    """Return the settings that choose the samples of a validation, from the `train` section of a config."""
-    names = ("validation_microbatches", "microbatch_size", "seed", "earlier_validation")
-    return TrainConfig(**{name: train[name] for name in names if name in train})
-
-
 def _about_validation(old: TrainConfig, new: TrainConfig) -> str:
     count = new.validation_samples
     if old.validation_samples != count:
@@ -564,20 +414,12 @@ def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> 
     return SettingChanged("data.source", str(now["source"]), str(now["source"]), meaning)
 
 
-def _was_read_otherwise(config: RunConfig, fingerprint: str) -> bool:
-    """Whether an earlier release has made a tokenizer with this fingerprint of the files that the run names."""
-    with contextlib.suppress(DataError):
-        if config.data.tokenizer not in ("bytes", "bpe"):
-            return chosen_tokenizer(replace(config.data, tokenizer_hash=fingerprint)).parse().fingerprint == fingerprint
-    return False
-
-
 def _check_tokenizer(manifest: Manifest, before: Settings, config: RunConfig) -> None:
     """Raise ConfigError if token ids have another meaning than in the checkpoint's run."""
     data = before.get("data", {})
     old = data.get("tokenizer_hash")
     new = config.data.tokenizer_hash
-    if not old or not new or old == new or _was_read_otherwise(config, str(old)):
+    if not old or not new or old == new or was_read_otherwise(config, str(old)):
         return
     raise ConfigError(
         f"checkpoint.resume: data.tokenizer={config.data.tokenizer} with {config.data.named} is another "

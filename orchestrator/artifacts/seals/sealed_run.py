@@ -16,7 +16,7 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import OWNER, SEALED_FILE
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.artifacts.seals.doubts import own_public_key
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.invitation import invited_sealing

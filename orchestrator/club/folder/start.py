@@ -7,7 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
-from actors.participant.storage.participant_folder import LOCK, noted_stage_bytes
+from actors.participant.storage.participant_folder import noted_stage_bytes
+from actors.participant.storage.state_dir import LOCK
 from actors.steps.member.interruption import SNAPSHOT_BYTES_PER_S
 from checkpoint.sealing.format.charter import Charter
 from checkpoint.storage.file_lock import is_locked

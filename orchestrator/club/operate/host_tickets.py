@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from rich.console import Console
 
-from actors.participant.storage.participant_folder import LOCK
+from actors.participant.storage.state_dir import LOCK
 from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.club.folder.host_record import Training, hosted_here

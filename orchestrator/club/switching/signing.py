@@ -10,7 +10,7 @@ from pathlib import Path
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import next_sample
+from orchestrator.artifacts.saved.saved_data import next_sample
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.formats.notice import OF_A_START, Notice, write_founders

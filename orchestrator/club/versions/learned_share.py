@@ -10,7 +10,7 @@ import numpy as np
 from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version

@@ -14,8 +14,9 @@ from actors.interface.serve_config import PublishedCheckpoint
 from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import saved_holdout, saved_settings
 from orchestrator.artifacts.saved.loaded_tokenizer import load_tokenizer
+from orchestrator.artifacts.saved.saved_data import saved_holdout
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.artifacts.saved.saved_tokenizer import FILE, save_tokenizer
 from orchestrator.club.folder.settings import FIXED, with_noticed_sources
 from orchestrator.club.folder.version_results import checkpoint_of

@@ -15,7 +15,7 @@ from checkpoint.sealing.resealing import charters_after
 from checkpoint.sealing.stored_keys import load_keys
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.trustees.key_folder import KeyFolder, TrusteeError, played_keys
 from orchestrator.trustees.members import kept_here

@@ -14,7 +14,7 @@ from checkpoint.format.errors import IncompatibleError
 from orchestrator.artifacts.export.base_model import base_name, locate_base
 from orchestrator.artifacts.export.places import Found, find_checkpoint
 from orchestrator.artifacts.export.trained_parts import with_trained_parts
-from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.given import Given, config_files, from_file, verbatim
 from orchestrator.config.loading import load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -19,16 +19,16 @@ from checkpoint.format.manifest import CHANGES, OPEN, Manifest
 from checkpoint.loss_settings import MEASURE
 from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
 from orchestrator.artifacts.saved.best import other_context, other_setting
-from orchestrator.artifacts.saved.changed_settings import (
-    changed_settings,
+from orchestrator.artifacts.saved.changed_settings import changed_settings
+from orchestrator.artifacts.saved.saved_data import (
     has_other_validation,
     has_same_training_samples,
     is_same_corpus,
     saved_holdout,
-    saved_settings,
     validation_of,
     with_saved_rows,
 )
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.checks import check
 from orchestrator.config.custom_schedule import table_after
 from orchestrator.config.extension import CONFIG_EXTENSIONS

@@ -20,7 +20,8 @@ from checkpoint.retention import RetentionPolicy, recent_catalog
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.migrations.format_1 import is_never_deleted
 from orchestrator.artifacts.saved.best import why_not_comparable
-from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
+from orchestrator.artifacts.saved.saved_data import has_same_training_samples
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.migrations.earlier_starts import resumed_in_own_store
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint

@@ -7,7 +7,8 @@ import json
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings, with_saved_rows
+from orchestrator.artifacts.saved.saved_data import has_same_training_samples, with_saved_rows
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest

@@ -10,8 +10,9 @@ from checkpoint.format.errors import NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url
-from orchestrator.artifacts.saved.changed_settings import is_same_corpus, saved_settings, saved_values, validation_of
 from orchestrator.artifacts.saved.choice import choose_checkpoint
+from orchestrator.artifacts.saved.saved_data import is_same_corpus, validation_of
+from orchestrator.artifacts.saved.saved_settings import saved_settings, saved_values
 from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.shareable import shareable

@@ -31,16 +31,16 @@ from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.best import best_checkpoint, resumed_best
-from orchestrator.artifacts.saved.changed_settings import (
-    changed_settings,
+from orchestrator.artifacts.saved.changed_settings import changed_settings
+from orchestrator.artifacts.saved.choice import choose_checkpoint
+from orchestrator.artifacts.saved.saved_data import (
     differs_only_by_columns,
     has_same_training_samples,
     next_sample,
     samples_per_step,
     saved_columns,
-    saved_settings,
 )
-from orchestrator.artifacts.saved.choice import choose_checkpoint
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.artifacts.seals.doubts import Doubts, newest_undoubted
 from orchestrator.artifacts.seals.sealed_run import owner_of, threshold_change, with_trustees
 from orchestrator.config.extension import kind_of_run

@@ -13,13 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
 
-from orchestrator.artifacts.saved.changed_settings import (
-    has_same_training_samples,
-    next_sample,
-    samples_per_step,
-    saved_settings,
-)
 from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.artifacts.saved.saved_data import has_same_training_samples, next_sample, samples_per_step
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig

@@ -19,9 +19,9 @@ from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url, is_same_folder
-from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.artifacts.saved.choice import MODELS
 from orchestrator.artifacts.saved.places import remember_places
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig

@@ -10,8 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from actors.participant.storage.participant_folder import LOCK
-from actors.participant.storage.state_dir import participants_folder
+from actors.participant.storage.state_dir import LOCK, participants_folder
 from checkpoint.storage.file_lock import FileLock, is_locked
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.active_runs import runs_folder

@@ -11,8 +11,8 @@ from pathlib import Path
 from checkpoint.catalog import newest_good
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import saved_settings, saved_values
 from orchestrator.artifacts.saved.choice import MODELS
+from orchestrator.artifacts.saved.saved_settings import saved_settings, saved_values
 from orchestrator.config.given import Given
 from orchestrator.config.inherited import (
     INHERITED,

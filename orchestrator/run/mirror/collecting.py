@@ -19,8 +19,8 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.artifacts.saved.choice import MODELS
+from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -13,9 +13,10 @@ from typing import Any
 
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.saved.changed_settings import saved_values, unchangeable
+from orchestrator.artifacts.saved.changed_settings import unchangeable
 from orchestrator.artifacts.saved.choice import choose_checkpoint
 from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.artifacts.saved.saved_settings import saved_values
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.config import new_architecture
 from orchestrator.config.entry_changes import EntryChanges

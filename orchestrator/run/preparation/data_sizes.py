@@ -10,7 +10,7 @@ from typing import Any
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, with_saved_rows
+from orchestrator.artifacts.saved.saved_data import has_same_training_samples, with_saved_rows
 from orchestrator.config.checks import check
 from orchestrator.config.custom_schedule import with_schedule_table
 from orchestrator.config.extension import kind_of_run

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from orchestrator.artifacts.saved.changed_settings import saved_columns
+from orchestrator.artifacts.saved.saved_data import saved_columns
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.samples.source import OpenTokens

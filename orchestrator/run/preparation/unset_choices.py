@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 
-from orchestrator.artifacts.saved.changed_settings import saved_values
+from orchestrator.artifacts.saved.saved_settings import saved_values
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.unset import COMPILE, COMPUTE_TYPE, RANKS, STAGES, WIRE_TYPE

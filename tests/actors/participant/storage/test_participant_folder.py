@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from actors.participant.storage import participant_folder
-from actors.participant.storage.participant_folder import LOCK, ParticipantFolder
+from actors.participant.storage.participant_folder import ParticipantFolder
+from actors.participant.storage.state_dir import LOCK
 from tests.actors.interface.test_spec import spec
 
 
