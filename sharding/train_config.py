@@ -109,7 +109,7 @@ class TrainSettings:
 
     @property
     def teaches(self) -> bool:
-        """Whether the rows are a lesson; see `orchestrator.data.lessons`."""
+        """Whether the rows are a lesson; see `orchestrator/lessons/`."""
         return self.objective == "teach"
 
     @property

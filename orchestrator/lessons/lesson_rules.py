@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from orchestrator.config.roster import ticket_settings
+from orchestrator.config.invitation import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.description import DataDescription
 from orchestrator.data.samples.source import OpenTokens
@@ -36,13 +36,7 @@ class Rules:
 
     def objective_lines(self, config: RunConfig, on_build: Callable[[], None]) -> list[str]:
         """Return why the run cannot teach; nothing if it can. Raises DataError."""
-        why = _why_no_lesson(config, on_build)
-        if not why:
-            return []
-        return [
-            f"This run has no replay and no scores, because train.objective=teach {why}. It has "
-            "train.objective=next-token instead."
-        ]
+        return [no_lesson_line(config)] if _why_no_lesson(config, on_build) else []
 
     def ordinary_length(self, corpora: Sequence[CorpusIds], *, packs: bool) -> int:
         """Return the length of a usual conversation, or of two if they are packed. Longer ones are cut."""
@@ -69,7 +63,15 @@ class Rules:
 RULES = Rules()
 
 
-def _why_no_lesson(config: RunConfig, on_build: Callable[[], None]) -> str:
+def no_lesson_line(config: RunConfig) -> str:
+    """Return what a user hears whose run cannot teach."""
+    return (
+        f"This run has no replay and no scores, because train.objective=teach {_why_no_lesson(config)}. It has "
+        "train.objective=next-token instead."
+    )
+
+
+def _why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> str:
     """Return what a run lacks for `train.objective=teach`; nothing if it can have it. Raises DataError."""
     if not config.model.lora_rank or config.model.adapter:
         return "compares a new LoRA adapter with its base model"

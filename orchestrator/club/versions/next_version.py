@@ -37,10 +37,11 @@ from orchestrator.data.fingerprint import has_same_tokens
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
+from orchestrator.lessons.lesson_rules import no_lesson_line
 from orchestrator.run.checkpoints.carried_over import saved_run, with_earlier_holdout
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import flat
-from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
+from orchestrator.run.preparation.data_sizes import with_data_sizes, with_possible_objective
 from orchestrator.run.preparation.left_out import with_left_out
 from orchestrator.run.preparation.replaced_settings import dropped_from_lesson
 from orchestrator.run.preparation.resolve import resolve_data
