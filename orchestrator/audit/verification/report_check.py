@@ -16,8 +16,8 @@ from orchestrator.migrations.setting_names import NEW_NAMES, with_old_names
 from orchestrator.migrations.stored_settings import completed_sections
 from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.report.set_losses import set_figures
-from orchestrator.telemetry.report.step_series import MAX_POINTS, STEP_PEAKS, VALIDATION_PEAKS, step_entry
-from orchestrator.telemetry.report.thinned_series import Measure, ThinnedSeries, can_be_thinned
+from orchestrator.telemetry.report.step_series import STEP_PEAKS, VALIDATION_PEAKS, step_entry
+from orchestrator.telemetry.report.thinned_series import MAX_POINTS, Measure, ThinnedSeries, can_be_thinned
 from orchestrator.telemetry.report.totals import StepFigures, StepSums, totals
 
 UNSIGNED = ("outcome", "failure", "steps_lost")
