@@ -1,4 +1,9 @@
-"""Lists the checkpoints in a store with their states, and finds the newest good one."""
+"""Lists the checkpoints in a store with their states, and finds the newest good one.
+
+Resuming, exporting and retention all need to know which checkpoints are usable. A checkpoint can be intact and still
+useless, because the training had diverged. So its loss is also compared with the lowest loss of the older checkpoints
+that have the same data and the same loss settings.
+"""
 
 from __future__ import annotations
 
@@ -57,8 +62,9 @@ class CatalogEntry:
 
 def catalog(store: Store, *, deep: bool = False, ids: Sequence[CheckpointId] | None = None) -> list[CatalogEntry]:
     """Return all checkpoints, or those of `ids`, newest first. `deep` verifies every byte. Raises StoreError."""
-    found = []
-    lows: dict[str, list[tuple[float, Manifest]]] = {}  # by their data, those that have lowered the loss so far
+    entries = []
+    # Fingerprint of the data -> the checkpoints that have set a new lowest loss on it, oldest first.
+    lows: dict[str, list[tuple[float, Manifest]]] = {}
     previous: Manifest | None = None
     for id in reversed(checkpoint_ids(store) if ids is None else ids):
         entry = inspect(store, id, deep=deep)
@@ -67,20 +73,20 @@ def catalog(store: Store, *, deep: bool = False, ids: Sequence[CheckpointId] | N
                 lows.clear()
             previous = entry.manifest
         for earlier in lows.values():
-            while earlier and earlier[-1][1].id.commit > id.commit:  # the run has gone back behind it
+            while earlier and earlier[-1][1].id.commit > id.commit:  # the run has gone back to before that one
                 earlier.pop()
-        found.append(_with_loss_judged(entry, [earlier[-1][1] for earlier in lows.values() if earlier]))
+        entries.append(_with_loss_judged(entry, [earlier[-1][1] for earlier in lows.values() if earlier]))
         if (manifest := entry.manifest) is not None and manifest.loss is not None:
             earlier = lows.setdefault(repr(manifest.data_position.get("fingerprint")), [])
             if manifest.loss < (earlier[-1][0] if earlier else math.inf):
                 earlier.append((manifest.loss, manifest))
-    return found[::-1]
+    return entries[::-1]
 
 
 def checkpoint_ids(store: Store) -> list[CheckpointId]:
     """Return the ids of all checkpoints that have a folder, newest first. Raises StoreError."""
-    found = [CheckpointId.parse(name) for name in store.folders()]
-    return sorted((id for id in found if id is not None), key=lambda id: (id, id.letter), reverse=True)
+    parsed = [CheckpointId.parse(name) for name in store.folders()]
+    return sorted((id for id in parsed if id is not None), key=lambda id: (id, id.letter), reverse=True)
 
 
 def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEntry:
@@ -103,33 +109,35 @@ def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEnt
 
 
 def is_far_above(loss: float, lowest: float, *, fine_tuning: bool = False) -> bool:
-    """Whether a loss means that the training has diverged since it was at `lowest`. Batches differ by less."""
+    """Whether a loss means that the training has diverged since it was at `lowest`. Noise between batches is smaller."""
     margin = FINE_TUNING_MARGIN if fine_tuning else LOSS_MARGIN
-    return not loss <= lowest + (LOSS_FACTOR - 1) * abs(lowest) + margin  # a custom loss may be negative
+    # This is LOSS_FACTOR * lowest + margin, in a form that also suits a negative custom loss. `not <=` catches NaN.
+    return not loss <= lowest + (LOSS_FACTOR - 1) * abs(lowest) + margin
 
 
-def _with_loss_judged(found: CatalogEntry, older: Iterable[Manifest]) -> CatalogEntry:
+def _with_loss_judged(entry: CatalogEntry, older: Iterable[Manifest]) -> CatalogEntry:
     """Return the entry, as diverged if its loss is far above a comparable one. `older` has the newest first."""
-    manifest = found.manifest
-    if found.state is not CheckpointState.GOOD or manifest is None or manifest.loss is None:
-        return found
+    manifest = entry.manifest
+    if entry.state is not CheckpointState.GOOD or manifest is None or manifest.loss is None:
+        return entry
     if manifest.data_position.get(OPEN) or depends_on_rows(sections_of(manifest.config)):
-        return found
+        return entry
     # Steps with another loss may have raised this one, so nothing before them counts.
-    since_change = takewhile(lambda one: _has_same_loss(one, manifest), older)
-    comparable = [one for one in since_change if _data_of(one) == _data_of(manifest)]
-    losses = {one.loss: one.id.folder for one in comparable if one.loss is not None}
+    since_change = takewhile(lambda earlier: _has_same_loss(earlier, manifest), older)
+    comparable = [earlier for earlier in since_change if _data_of(earlier) == _data_of(manifest)]
+    losses = {earlier.loss: earlier.id.folder for earlier in comparable if earlier.loss is not None}
     fine_tuning = bool(manifest.data_position.get("fine_tuning"))
     if not losses or not is_far_above(manifest.loss, min(losses), fine_tuning=fine_tuning):
-        return found
+        return entry
     problem = (
-        f"checkpoint {found.id.folder} has a loss of {manifest.loss:.3g}, far above {min(losses):.3g} of "
+        f"checkpoint {entry.id.folder} has a loss of {manifest.loss:.3g}, far above {min(losses):.3g} of "
         f"{losses[min(losses)]}: the training had diverged."
     )
-    return replace(found, state=CheckpointState.DIVERGED, problems=(problem,))
+    return replace(entry, state=CheckpointState.DIVERGED, problems=(problem,))
 
 
 def _has_same_loss(older: Manifest, newer: Manifest) -> bool:
+    """Whether two checkpoints agree in the codec's boundaries and in all settings on which the loss depends."""
     if older.data_position.get(BOUNDARIES) != newer.data_position.get(BOUNDARIES):
         return False
     return older.config == newer.config or not changed_setting(sections_of(older.config), sections_of(newer.config))
@@ -141,9 +149,9 @@ def _data_of(manifest: Manifest) -> tuple[object, ...]:
 
 
 def _older_manifests(store: Store, ids: Sequence[CheckpointId], commit: int) -> Iterator[Manifest]:
-    """Yield the manifests that have led to a commit.
+    """Yield the manifests that have led to a commit, newest first.
 
-    The run has given up later ones, whose loss it may need long to regain.
+    Skip those of later commits. The run has gone back from them, and may need long to regain their loss.
     """
     for id in ids:
         if id.commit > commit:
@@ -172,10 +180,10 @@ def newest_good(
     for place, id in enumerate(ids, 1):
         if skip is not None and skip(id):
             continue
-        found = _with_loss_judged(inspect(store, id, deep=deep), _older_manifests(store, ids[place:], id.commit))
-        if found.state is CheckpointState.GOOD and found.manifest is not None:
-            return found.manifest, rejected
-        rejected.append(found)
+        entry = _with_loss_judged(inspect(store, id, deep=deep), _older_manifests(store, ids[place:], id.commit))
+        if entry.state is CheckpointState.GOOD and entry.manifest is not None:
+            return entry.manifest, rejected
+        rejected.append(entry)
     if not rejected:
         raise NoCheckpointError("there is no checkpoint.")
     raise NoCheckpointError(f"none of {len(rejected)} checkpoints can be used. The newest: {rejected[0].problems[0]}")
@@ -190,32 +198,33 @@ def missing_files(store: Store, manifest: Manifest) -> list[str]:
     """Return a sentence for every file that is missing or has the wrong size, by one listing and without reading.
 
     For the data files of a part only the sum of their sizes is compared, because the receipt does not have the size of
-    each. Where members keep the store, others may have the data files. Raises StoreError.
+    each. In a store on the members' disks (see `kept`), data files are not checked, since others may have them. Raises
+    StoreError.
     """
-    found = store.files(manifest.id.folder)
+    listing = store.files(manifest.id.folder)
     kept = is_kept(store)
     problems: list[str | None] = []
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
         small = {metadata_file(stage.dcp, kept=kept): stage.dcp.size} if stage.dcp is not None else {}
         small |= {part.index_file: part.index.size for part in stage.parts}
-        problems += [_check_small_file(f"{folder}/{name}", size, found) for name, size in small.items()]
-        problems += [_check_data_files(folder, part, found) for part in stage.parts if not kept]
+        problems += [_check_small_file(f"{folder}/{name}", size, listing) for name, size in small.items()]
+        problems += [_check_data_files(folder, part, listing) for part in stage.parts if not kept]
     return [problem for problem in problems if problem is not None]
 
 
-def _check_small_file(path: str, size: int, found: dict[str, FileInfo]) -> str | None:
-    if path not in found:
+def _check_small_file(path: str, size: int, listing: dict[str, FileInfo]) -> str | None:
+    if path not in listing:
         return f"{path} is missing."
-    return None if found[path].size == size else f"{path} has {found[path].size} bytes instead of {size}."
+    return None if listing[path].size == size else f"{path} has {listing[path].size} bytes instead of {size}."
 
 
-def _check_data_files(folder: str, part: PartReceipt, found: dict[str, FileInfo]) -> str | None:
+def _check_data_files(folder: str, part: PartReceipt, listing: dict[str, FileInfo]) -> str | None:
     paths = [f"{folder}/{data_file(part.part, part.writer, number)}" for number in range(part.files)]
     for path in paths:
-        if path not in found:
+        if path not in listing:
             return f"{path} is missing."
-    size = sum(found[path].size for path in paths)
+    size = sum(listing[path].size for path in paths)
     if size == part.data_bytes:
         return None
     return f"the data files of part {part.part} in {folder} have {size} bytes instead of {part.data_bytes}."

@@ -1,6 +1,11 @@
 """Completes a checkpoint: finalizes each stage when its parts are written, then writes the manifest.
 
-Several participants may do this, also at the same time: each of them writes a manifest of files that exist.
+Each stage is divided into *parts*, which its replicas write separately. A writer confirms its part with a *receipt*,
+which has the hash of the part's index. The *inventory* lists all tensors that the stage must have. A *sealed*
+checkpoint is encrypted, and only its trustees together can open it.
+
+Several participants may complete the same checkpoint, also at the same time: each of them writes a manifest of files
+that exist.
 """
 
 from __future__ import annotations
@@ -43,17 +48,17 @@ def finalize_stage(
         DamagedError: an index in the store does not match its receipt.
         StoreError: the store fails.
     """
-    ordered = tuple(sorted({receipt.part: receipt for receipt in parts}.values(), key=lambda one: one.part))
+    ordered = tuple(sorted({receipt.part: receipt for receipt in parts}.values(), key=lambda receipt: receipt.part))
     counts = {receipt.parts for receipt in ordered}
-    if len(counts) != 1 or [one.part for one in ordered] != list(range(counts.pop() if counts else 0)):
+    if len(counts) != 1 or [receipt.part for receipt in ordered] != list(range(counts.pop() if counts else 0)):
         raise IncompleteError(f"parts of stage {stage} of checkpoint {id.folder} are missing.")
     indexes = [load_index(store, id, stage, receipt) for receipt in ordered]
-    slices = [TensorSlice.of(one) for one in inventory]
+    slices = [TensorSlice.of(described) for described in inventory]
     _check_coverage(f"stage {stage} of checkpoint {id.folder}", slices, indexes)
     if other := [index.writer for index in indexes if not index.is_sealed_by(seal)]:
         raise IncompleteError(f"{other[0]} has written its part of checkpoint {id.folder} for other trustees.")
-    names = {one.name for one in slices}
-    size = sum(one.nbytes for one in slices)
+    names = {piece.name for piece in slices}
+    size = sum(piece.nbytes for piece in slices)
     if seal is not None:
         return StageReceipt(stage, len(names), size, None, ordered)
     data = dcp_metadata(indexes)
@@ -70,12 +75,12 @@ def _check_coverage(where: str, inventory: Sequence[TensorSlice], indexes: Seque
         for entry in index.entries:
             held.setdefault(entry.slice.name, []).append(entry.slice)
     for wanted in inventory:
-        found = held.get(wanted.name, [])
-        if any((one.dtype, one.shape) != (wanted.dtype, wanted.shape) for one in found) or not found:
+        pieces = held.get(wanted.name, [])
+        if any((piece.dtype, piece.shape) != (wanted.dtype, wanted.shape) for piece in pieces) or not pieces:
             raise IncompleteError(f"{where} lacks {wanted.name!r}, or has it with another type or shape.")
-        if problem := coverage_error(found, wanted):
+        if problem := coverage_error(pieces, wanted):
             raise IncompleteError(f"{where} {problem}.")
-    if unknown := sorted(set(held) - {one.name for one in inventory}):
+    if unknown := sorted(set(held) - {piece.name for piece in inventory}):
         raise IncompleteError(f"{where} contains {unknown[0]!r}, which does not belong to this stage.")
 
 
@@ -99,7 +104,8 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
             if stage.dcp is not None:
                 name = metadata_file(stage.dcp, kept=is_kept(store))
                 load_file(store, f"{manifest.id.stage(stage.stage)}/{name}", stage.dcp)
-        write = store.put if manifest.seal is None else store.create  # a decision may have named the first one
+        # A sealed manifest is never replaced, since a decision of the run may already name its hash.
+        write = store.put if manifest.seal is None else store.create
         write(manifest.id.manifest, manifest.to_bytes())
         existing = _existing(store, manifest.id)
         if existing is None:
@@ -113,7 +119,7 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
 
 
 def _delete_temporary_files(store: Store, id: CheckpointId) -> None:
-    """Delete what killed writers have left. One that is only late tries again, as after any failed write."""
+    """Delete the temporary files of killed writers. A writer that is only late retries, as after any failed write."""
     if store.is_local:
         with contextlib.suppress(StoreError):  # the checkpoint is complete nevertheless
             store.delete(path for path in store.files(id.folder) if f"/{TEMPORARY_PREFIX}" in path)

@@ -1,4 +1,8 @@
-"""Settings of a run's checkpoints."""
+"""Settings of a run's checkpoints.
+
+Users set the fields of `CheckpointSettings`. The other classes hold what the driver finds out before the run starts.
+`CheckpointConfig` joins them all, and is what participants receive.
+"""
 
 from __future__ import annotations
 
@@ -73,13 +77,13 @@ class CheckpointSettings:
 
     @property
     def first_commit(self) -> int:
-        """The commit that the run starts from: that of the resumed checkpoint, or 0. Guests know it, too."""
+        """The commit that the run starts from: that of the resumed checkpoint, or 0. Guests also know this value."""
         return self.resume_commit or 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class StartingPoint:
-    """Where a run begins. The driver reads this from a checkpoint, which others may not be able to open."""
+    """Where a run begins. The driver reads these values from a checkpoint, which participants may not be able to open."""
 
     first_sample: Annotated[int, Interval(ge=0, le=10**18)] = 0
     """The number of the first training sample that this run takes from its corpus."""
@@ -161,9 +165,9 @@ class StoreFacts:
         """Whether the rules of retention of the run with this id apply to a checkpoint in its store."""
         if manifest.id.folder in self.spared:
             return False
-        places = (entry.rpartition("@") for entry in self.continued)
-        lasts = (CheckpointId.parse(folder) for name, _, folder in places if name == manifest.run)
-        return manifest.run == run or any(last is not None and manifest.id <= last for last in lasts)
+        earlier_runs = (entry.rpartition("@") for entry in self.continued)
+        last_covered = (CheckpointId.parse(folder) for name, _, folder in earlier_runs if name == manifest.run)
+        return manifest.run == run or any(last is not None and manifest.id <= last for last in last_covered)
 
     @property
     def pinned_ids(self) -> set[CheckpointId]:
@@ -183,7 +187,7 @@ class StoreFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class SealFacts:
-    """How trustees recognise a sealed run, and whom they give its keys.
+    """How trustees recognise a run with encrypted (sealed) checkpoints, and whom they give its keys.
 
     All of it is signed with the shared settings.
     """

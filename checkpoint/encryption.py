@@ -1,6 +1,10 @@
-"""What writers, readers and retention ask of the extension that seals checkpoints.
+"""The interface through which writers, readers and retention use the extension that seals checkpoints.
 
-It is imported for the first sealed part. Without it, such a part is refused, and never written plain instead.
+A *sealed* checkpoint is encrypted with one key for each layer. The keys are split among *trustees*, of whom a threshold
+must agree to open it. The core only declares the hooks here, and `checkpoint.sealing` fills them.
+
+The extension is imported for the first sealed part. Without it, such a part is refused, and never written plain
+instead.
 """
 
 from __future__ import annotations

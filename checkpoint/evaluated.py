@@ -16,7 +16,7 @@ from checkpoint.storage.store import Store
 
 FILE = "evaluated"
 MAX_WAITING = 8
-"""If more wait, the oldest one stays, since it is being read, and the newest ones."""
+"""The most checkpoints that may wait. Beyond that, the oldest stays, since it is being read, and so do the newest."""
 
 
 def evaluated_commit(store: Store, rules: CheckpointConfig) -> int:
@@ -32,9 +32,14 @@ def mark_evaluated(store: Store, commit: int) -> None:
 
 
 def waiting_checkpoints(found: Iterable[CatalogEntry], rules: CheckpointConfig, evaluated: int) -> list[CheckpointId]:
-    """Return those to evaluate after the commit `evaluated`, in order. After a rollback, the later timeline counts."""
+    """Return the checkpoints to evaluate after the commit `evaluated`, in order.
+
+    If a rollback has left several timelines in one period, the later timeline counts.
+    """
     every = rules.evaluated_every
-    good = [one.id for one in found if one.state is CheckpointState.GOOD and one.id.timeline >= rules.first_timeline]
+    good = [
+        entry.id for entry in found if entry.state is CheckpointState.GOOD and entry.id.timeline >= rules.first_timeline
+    ]
     firsts: dict[int, CheckpointId] = {}
     for id in sorted(good, key=lambda id: (-id.timeline, id.commit)):
         firsts.setdefault(id.commit // every, id)

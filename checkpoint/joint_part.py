@@ -1,7 +1,10 @@
 """Several ranks write one part of a checkpoint, each its own slices into its own data files.
 
+A *part* is the share of a stage that one participant saves. With several GPUs, its tensors are spread over the
+participant's ranks, and writing them side by side avoids gathering them in one process.
+
 The part has one index and one key for each layer, as if one process had written it. The ranks first count their files,
-so that each knows its numbers: a sealed block's nonce has the number of its file.
+so that each knows its numbers: the nonce of an encrypted (sealed) block contains the number of its file.
 """
 
 from __future__ import annotations
@@ -35,7 +38,10 @@ def own_of_part(
     own: deque[tuple[TensorSlice, Tensor]] = deque()
     for described, values in slices:
         held = TensorSlice.of(described)
-        if held.name in wanted and (common := held.overlap(wanted[held.name]) if held.elements else held):
+        if held.name not in wanted:
+            continue
+        common = held.overlap(wanted[held.name]) if held.elements else held  # an empty slice overlaps nothing
+        if common:
             own.append((common, narrow(values, held, common)))
     return own
 
@@ -52,10 +58,11 @@ def write_part_jointly(
     """Write a part together with the other ranks, and return its receipt.
 
     Args:
-        ranks: that write it.
+        ranks: the processes that write the part.
         open_store: returns the store to write to.
         place: the part to write.
-        own: see `own_of_part`. They are removed as they are written, so that their memory becomes free. Whoever
+        own: this rank's slices; see `own_of_part`. They are removed as they are written, so that their memory becomes
+            free. Whoever
             gives the part up may remove the rest, in any thread.
         seal: for whom the part is encrypted; None for a plain one.
         sizes: sizes of files, entries and blocks.
@@ -68,6 +75,7 @@ def write_part_jointly(
     writers: list[PartWriter] = []
 
     def count() -> tuple[int, set[int]]:
+        """Plan this rank's files. Return their number, and the layers that need a key."""
         slices = [held for held, _ in own.copy()]
         files.extend(_in_files(slices, sizes, seal))
         return len(files), {seal.layer_of(held.name) for held in slices} if seal else set()
@@ -79,6 +87,7 @@ def write_part_jointly(
                 yield held.take_rows(first, stop), values[first:stop] if held.sizes else values
 
     def allot(counted: list[tuple[int, set[int]]]) -> tuple[list[int], Attempt | None]:
+        """On rank 0: return the number of each rank's first file, and the keys of a sealed part."""
         layers = sorted({layer for _, of_rank in counted for layer in of_rank})
         attempt = BEGIN_ATTEMPT.require(SEALED)(place, seal, layers) if seal else None
         return list(accumulate((number for number, _ in counted), initial=0)), attempt
@@ -86,6 +95,7 @@ def write_part_jointly(
     first_files, attempt = ranks.agree(count, allot)
 
     def write() -> PartIndex:
+        """Write this rank's data files, and return an index of only these."""
         first = first_files[ranks.rank]
         writers.append(open_writer(open_store(), place, seal, sizes, first, attempt))
         unwritten = entries()
@@ -122,5 +132,6 @@ def _in_files(slices: Iterable[TensorSlice], sizes: WriteSizes, seal: SealTerms 
 
 
 def _joined(indexes: Sequence[PartIndex]) -> PartIndex:
+    """Merge the ranks' indexes into the index of the whole part."""
     files = tuple(file for index in indexes for file in index.files)
     return replace(indexes[0], files=files, entries=tuple(entry for index in indexes for entry in index.entries))

@@ -1,7 +1,9 @@
 """A store that is spread over the disks of a run's members.
 
-Each member's folder has all small files, but the data files of some parts only. Its participant copies both. Another
-process of the same machine gets the remaining data files of a checkpoint by leaving a wish in the folder.
+Without a shared folder or bucket, the members keep the checkpoints themselves. Each member's folder has all small files
+(manifests and indexes), but the data files of some parts only. The member's participant copies both kinds from the
+others. Another process of the same machine may need a whole checkpoint. It leaves a *wish*, an empty file named after
+the checkpoint, and the participant then fetches the remaining data files.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ WISHES = "wishes"
 
 
 def mark_kept(store: Store) -> None:
-    """Say that a folder is one member's part of a store. Raises StoreError."""
+    """Mark a folder as one member's part of a store. Raises StoreError."""
     if not is_kept(store):
         store.create(MARK, b"")
 
@@ -34,7 +36,8 @@ def is_kept(store: Store) -> bool:
 def metadata_file(record: FileRecord, *, kept: bool) -> str:
     """Return the name of torch's metadata in a stage's folder.
 
-    A stage may be finalized twice, with other parts. Keepers never replace a copy, so there the name has the hash.
+    A stage may be finalized twice, with other parts. Members never replace a file that they have copied, so with `kept`
+    the name contains the hash.
     """
     return f"{DCP_METADATA}-{record.digest}" if kept else DCP_METADATA
 
@@ -46,13 +49,13 @@ def data_files(id: CheckpointId, stage: int, part: PartReceipt) -> list[str]:
 
 def missing_bytes(store: Store, manifest: Manifest, stages: Collection[int] | None = None) -> dict[int, int]:
     """Return how many bytes are with other members, for each of these stages that lacks any. Raises StoreError."""
-    found = store.files(manifest.id.folder)
+    listing = store.files(manifest.id.folder)
     missing = {}
     for stage in manifest.stages:
         paths = [path for part in stage.parts for path in data_files(manifest.id, stage.stage, part)]
-        if (stages is None or stage.stage in stages) and not all(path in found for path in paths):
-            here = sum(found[path].size for path in paths if path in found)
-            missing[stage.stage] = sum(part.data_bytes for part in stage.parts) - here
+        if (stages is None or stage.stage in stages) and not all(path in listing for path in paths):
+            local_bytes = sum(listing[path].size for path in paths if path in listing)
+            missing[stage.stage] = sum(part.data_bytes for part in stage.parts) - local_bytes
     return missing
 
 
@@ -71,7 +74,7 @@ def has_wish(store: Store, id: CheckpointId) -> bool:
 
 
 def end_wishes(store: Store) -> None:
-    """Let the checkpoint of `wish_for` be deleted in its turn."""
+    """Withdraw the wish of `wish_for`, so that retention may delete its checkpoint again."""
     with contextlib.suppress(StoreError):  # the next wish replaces it
         store.delete(_wishes(store))
 

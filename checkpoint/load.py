@@ -1,4 +1,8 @@
-"""Reads and verifies the small files of a checkpoint: the manifest and the part indexes."""
+"""Reads and verifies the small files of a checkpoint: the manifest and the part indexes.
+
+Trust passes down a chain of hashes. The manifest has a *receipt* for each part of a stage, the receipt has the hash of
+the part's index, and the index has the hashes of the data. A file that breaks the chain raises `DamagedError`.
+"""
 
 from __future__ import annotations
 

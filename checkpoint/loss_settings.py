@@ -1,4 +1,8 @@
-"""The settings on which a run's losses depend. After a resume has changed one, a higher loss is no divergence."""
+"""The settings on which a run's losses depend. After a resume has changed one, a higher loss is no divergence.
+
+The catalog rejects a checkpoint whose loss is far above that of earlier ones, and a resumed run keeps its earlier best
+step. Both compare losses, so both ask `changed_setting` whether the losses are comparable.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,9 @@ MEASURE = (
     *("train.objective", "train.dpo_beta", "train.similar_questions"),
     *("train.loss", "train.loss_options", "train.loss_hash", "train.columns"),
 )
-"""They decide what a loss measures."""
+"""The settings that decide what a loss measures."""
 CODE = ("model.block_hash", "model.block_options", "model.codec_ends")
-"""They name the code without which a checkpoint cannot be loaded."""
+"""The settings that name the code without which a checkpoint cannot be loaded."""
 COMPUTATION = (
     *("train.seq_len", "model.mask_documents", "model.separator_id"),
     *("model.rope_theta", "model.rope_scaling", "model.rope_factor", "model.rope_original_positions"),
@@ -25,7 +29,8 @@ COMPUTATION = (
     *("codec.name", "codec.forward", "codec.ratio", "codec.bits", "codec.overrides"),
     *("codec.options", "codec.source_hash"),
 )
-"""With another value, the same parameters compute something else, so the loss may jump."""
+"""The settings of the forward pass. With another value, the same parameters compute something else, so the loss may
+jump."""
 
 
 def changed_setting(before: Sections, now: Sections, keys: Iterable[str] = (*MEASURE, *CODE, *COMPUTATION)) -> str:
@@ -36,7 +41,7 @@ def changed_setting(before: Sections, now: Sections, keys: Iterable[str] = (*MEA
         new = now.get(section, {})
         if name in old and name in new and old[name] != new[name]:
             return key
-        if key == "train.loss" and old and new and old.get(name, "") != new.get(name, ""):  # it was once left out
+        if key == "train.loss" and old and new and old.get(name, "") != new.get(name, ""):  # old configs omit it
             return key
     return ""
 
@@ -54,8 +59,8 @@ def depends_on_rows(settings: Sections) -> bool:
 def sections_of(config: str) -> Sections:
     """Return the sections of a manifest's config; none if it cannot be read."""
     try:
-        found = yaml.load(config, yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader)
+        parsed = yaml.load(config, yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader)
     except yaml.YAMLError, ValueError, RecursionError:
         return {}
-    sections = found.items() if isinstance(found, dict) else ()
+    sections = parsed.items() if isinstance(parsed, dict) else ()
     return {name: values for name, values in sections if isinstance(values, dict)}

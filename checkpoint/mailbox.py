@@ -1,4 +1,8 @@
-"""Files through which participants and trustees talk. They are in the store, which both reach from behind any router.
+"""The files through which participants and trustees exchange messages.
+
+A *trustee* holds a share of the keys of encrypted checkpoints, and answers requests for them. The two sides exchange
+files (*mail*) in the store, which both reach from behind any router. A club's *log* is its numbered record of entries,
+and a *wish* is a file by which a member tells its own participant what to fetch or keep.
 
 trust/requests/<name>                  for keys
 trust/answers/<request>/<name>
@@ -35,8 +39,8 @@ VERSION = 1
 MAX_BYTES = 4 << 20
 LOG = "log"
 REACHED = "wishes/entry-"
-"""The beginning of the name of a member's own file that says how far its log has come. It takes no mail of earlier
-entries."""
+"""The prefix of a member's own file whose name says which entry its log has reached. The member takes no mail of
+earlier entries."""
 ASKING = "wishes/ask-"
 LIFETIME = 64
 """A request to a club lapses after this many entries of its log."""
@@ -49,25 +53,25 @@ def until(entry: int) -> str:
 
 
 def passing_prefix(path: str) -> str:
-    """Return the prefix by which a file is deleted again, which an answer inherits; empty if it stays."""
-    found = _PASSING.match(path.rpartition("/")[2])
-    return found[0] if found else ""
+    """Return the prefix that marks a file as temporary mail; empty for a permanent file. An answer inherits it."""
+    match = _PASSING.match(path.rpartition("/")[2])
+    return match[0] if match else ""
 
 
 def reached_entry(paths: Iterable[str]) -> int:
     """Return how far the log of a member has come, given its files."""
     numbers = (path.removeprefix(REACHED) for path in paths if path.startswith(REACHED))
-    return max((int(one) for one in numbers if one.isdecimal()), default=0)
+    return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
 def is_past(path: str, entry: int, asking: Container[str] | None = None) -> bool:
     """Whether mail matters no more, given the log's entry and, if they are known, the wishes of all who are present."""
-    found = _PASSING.match(path.rpartition("/")[2])
-    if found is None:
+    match = _PASSING.match(path.rpartition("/")[2])
+    if match is None:
         return False
-    return (
-        int(found["entry"]) < entry if found["entry"] else asking is not None and ASKING + found["code"] not in asking
-    )
+    if match["entry"]:
+        return int(match["entry"]) < entry
+    return asking is not None and ASKING + match["code"] not in asking
 
 
 def answers_folder(request: str) -> str:
@@ -82,10 +86,10 @@ def run_folder(run: str) -> str:
 
 def post(store: Store, folder: str, files: Iterable[tuple[str, bytes]]) -> None:
     """Add files to a folder, unless it has them. Each has a prefix for its name, and its content. Raises StoreError."""
-    there = store.files(folder)
+    existing = store.files(folder)
     for prefix, data in files:
         stem = f"{folder}/{prefix}{digest(data)[:16]}"
-        if not any(path.startswith(stem) and read(store, path) == data for path in there):
+        if not any(path.startswith(stem) and read(store, path) == data for path in existing):
             store.create(f"{stem}-{secrets.token_hex(8)}", data)
 
 
@@ -114,12 +118,13 @@ def changed_files(store: Store, folder: str, prefix: str = "") -> list[str]:
 
 
 def document(kind: str, fields: JsonObject) -> bytes:
-    """Return a file of this kind. It is also what a signature of these fields is about."""
+    """Encode fields as a file of this kind. A signature of the fields covers the same bytes."""
     return encode({"format": f"tessera-{kind}", "version": VERSION, **fields})
 
 
 def open_document(kind: str, data: bytes) -> Fields:
-    """Return the fields of a `document`. Mail may have wrapped it, or put text around it. Raises MalformedError."""
+    """Return the fields of a `document`. E-mail may have wrapped its lines, or put text around it. Raises
+    MalformedError."""
     try:
         text = data.decode(json.detect_encoding(data), "replace")
         value = json.loads(text[text.find("{") : text.rfind("}") + 1].replace("\r", "").replace("\n", ""))

@@ -1,5 +1,8 @@
 """Writes one part of a stage, tensor by tensor, into data files of limited size.
 
+A *part* is the share of a stage's tensors that one participant saves in a checkpoint. `write_part` and `joint_part`
+choose the slices, and pass them to a `PartWriter`. Its result is a *receipt*, with the hash of the part's index.
+
 Memory does not depend on the size of the part: one file is being filled, and threads hash and write at most `in_flight`
 others. Each file is written atomically. The index, which lists all files with their hashes, is written last.
 """
@@ -79,9 +82,9 @@ class PartWriter:
         """
         held = TensorSlice.of(described)
         if tuple(values.shape) != held.sizes or str(values.dtype) != f"torch.{held.dtype}":
-            found = f"{values.dtype} of {tuple(values.shape)}"
+            actual = f"{values.dtype} of {tuple(values.shape)}"
             expected = f"torch.{held.dtype} of {held.sizes}"
-            raise ValueError(f"tensor {held.name!r} is {found} instead of {expected}.")
+            raise ValueError(f"tensor {held.name!r} is {actual} instead of {expected}.")
         if not all_finite(values):
             raise DivergedError(held.name)
         for first, stop in split_rows(held, self._sizes.entry_bytes):
@@ -90,7 +93,7 @@ class PartWriter:
                 self._send()
 
     def add_file(self, entries: Iterable[tuple[TensorSlice, Tensor]]) -> None:
-        """Write exactly one data file instead, with an entry for each of these slices. Raises like `add`."""
+        """Write exactly one data file, with an entry for each slice. Used instead of `add`, and raises like it."""
         for held, values in entries:
             if not all_finite(values):
                 raise DivergedError(held.name)

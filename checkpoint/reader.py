@@ -1,5 +1,9 @@
 """Reads tensor slices from a saved state. Only the blocks that contain them are read, and each is verified before use.
 
+`Reader` maps each wanted slice to *sources*: the rows of stored entries that overlap it. `ReadAhead` joins the hashed
+blocks under these rows into *ranges*, one request each, and fetches them in threads. In a *sealed* checkpoint the
+blocks are encrypted, with one key for each layer.
+
 Nothing is unpickled. A slice may be spread over any number of entries, files, parts and stages, so each layout can read
 the checkpoints of every other layout.
 """
@@ -32,8 +36,8 @@ MAX_READ_BYTES = 8 << 20
 READ_AHEAD = 2
 """Number of block ranges that threads read and verify ahead. The previous range is kept as well."""
 _MAX_KEPT = 16
-"""So are up to this many ranges that a later slice needs. If several ranks have written a piece of each tensor, their
-files are read side by side."""
+"""The most ranges that stay cached because a later slice needs them. If several ranks have written a piece of each
+tensor, their files are read side by side."""
 Fetched = bytes | SealedBlocks
 """The content of a block range, plain or sealed."""
 
@@ -57,7 +61,7 @@ def open_checkpoint(
         manifest: the checkpoint's manifest.
         stages: the stages whose indexes are loaded; None for all. On the layout that wrote the checkpoint, a
             participant needs only its own stage.
-        keys: of the layers that will be read, if the checkpoint is sealed.
+        keys: the keys of the layers that will be read, if the checkpoint is sealed.
 
     Raises DamagedError when an index was changed, and StoreError.
     """
@@ -69,7 +73,9 @@ def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> li
     wanted = None if stages is None else set(stages)
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
-        for receipt in stage.parts if wanted is None or stage.stage in wanted else ():
+        if wanted is not None and stage.stage not in wanted:
+            continue
+        for receipt in stage.parts:
             index = load_part(store, manifest, stage.stage, receipt)
             paths = tuple(f"{folder}/{index.file_name(number)}" for number in range(len(index.files)))
             parts.append(StoredPart(index, paths))
@@ -81,9 +87,9 @@ class Reader:
 
     Args:
         store: the store that has the data files.
-        name: of the state, for messages.
+        name: what the state is called in messages.
         parts: where its tensors are.
-        keys: of sealed layers.
+        keys: the keys of sealed layers.
     """
 
     def __init__(self, store: Store, name: str, parts: Iterable[StoredPart], keys: Iterable[bytes] = ()) -> None:
@@ -119,43 +125,44 @@ class Reader:
             DamagedError: a block was changed; the message names the file, the bytes and a tensor.
             StoreError: the store fails.
         """
-        slices = [TensorSlice.of(one) for one in wanted]
-        sources = [self._sources(one) for one in slices]
-        blocks = ReadAhead(self._fetch, [source for found in sources for source in found])
+        slices = [TensorSlice.of(piece) for piece in wanted]
+        sources = [self._sources(piece) for piece in slices]
+        blocks = ReadAhead(self._fetch, [source for of_piece in sources for source in of_piece])
         try:
-            for one, found in zip(slices, sources, strict=True):
-                values = empty(one)
-                for source in found:
-                    common = source.rows.overlap(one)
+            for piece, of_piece in zip(slices, sources, strict=True):
+                values = empty(piece)
+                for source in of_piece:
+                    common = source.rows.overlap(piece)
                     assert common is not None
-                    target = narrow(values, one, common)
+                    target = narrow(values, piece, common)
                     if source.rows == common and target.is_contiguous():
                         _fill(target, blocks, source)
                     else:
                         rows = empty(source.rows)
                         _fill(rows, blocks, source)
                         target.copy_(narrow(rows, source.rows, common))
-                yield one, values
+                yield piece, values
         finally:
             blocks.close()
 
     def read_arrays(self, wanted: Sequence[TensorSlice]) -> Generator[npt.NDArray[Any]]:
-        """Yield the values of slices as `read` does, but without torch. numpy must have their type.
+        """Yield the values of slices as `read` does, but without torch. NumPy must have their dtype.
 
         No request is much larger than the largest slice, so small slices need little memory.
         """
         import numpy as np
 
-        sources = [self._sources(one) for one in wanted]
-        request_bytes = min(MAX_READ_BYTES, max((one.nbytes for one in wanted), default=0))
-        with closing(ReadAhead(self._fetch, [one for found in sources for one in found], request_bytes)) as blocks:
-            for one, found in zip(wanted, sources, strict=True):
-                values = np.empty(one.sizes, one.dtype)
-                for source in found:
-                    common = source.rows.overlap(one)
+        sources = [self._sources(piece) for piece in wanted]
+        request_bytes = min(MAX_READ_BYTES, max((piece.nbytes for piece in wanted), default=0))
+        all_sources = [source for of_piece in sources for source in of_piece]
+        with closing(ReadAhead(self._fetch, all_sources, request_bytes)) as blocks:
+            for piece, of_piece in zip(wanted, sources, strict=True):
+                values = np.empty(piece.sizes, piece.dtype)
+                for source in of_piece:
+                    common = source.rows.overlap(piece)
                     assert common is not None
-                    rows = np.frombuffer(blocks.whole(source), one.dtype).reshape(source.rows.sizes)
-                    narrow(values, one, common)[...] = narrow(rows, source.rows, common)
+                    rows = np.frombuffer(blocks.whole(source), piece.dtype).reshape(source.rows.sizes)
+                    narrow(values, piece, common)[...] = narrow(rows, source.rows, common)
                 yield values
 
     @property
@@ -176,6 +183,7 @@ class Reader:
         return next((self._keys.get(key.commitment) for key in index.keys if key.layer == layer), None)
 
     def _sources(self, wanted: TensorSlice) -> list[ReadSource]:
+        """Return the stored rows that cover a slice, after checking its dtype, shape, coverage and keys."""
         entries = self._entries.get(wanted.name, [])
         if not entries:
             raise IncompatibleError(f"{self._name} has no tensor {wanted.name!r}.")
@@ -201,6 +209,7 @@ def _fill(target: Tensor, blocks: ReadAhead, source: ReadSource) -> None:
 
 
 def _source(index: PartIndex, entry: Entry, wanted: TensorSlice) -> ReadSource:
+    """Return the rows of an entry that overlap `wanted`, with their range of bytes in the file."""
     common = entry.slice.overlap(wanted)
     assert common is not None
     first = common.offsets[0] - entry.slice.offsets[0] if common.sizes else 0
@@ -307,19 +316,23 @@ class ReadAhead:
         return {self._at[id(source.index), source.entry.file, block] for block in _blocks(source)}
 
     def _get(self, number: int) -> Fetched:
+        """Return a range's content. Also request the next ranges, and evict those that are no longer needed."""
         ahead = range(max(number, self._requested), min(len(self._order), number + 1 + READ_AHEAD))
         self._requested = max(self._requested, ahead.stop)
-        for one in (number, *ahead):
-            if one not in self._futures:
-                self._futures[one] = self._threads.submit(self._fetch, self._order[one])
-        others = [one for one in self._futures if not number - 1 <= one <= number + READ_AHEAD]
-        needed = [one for one in others if self._uses[one] > 0][-_MAX_KEPT:]
-        for old in set(others).difference(needed):
+        for candidate in (number, *ahead):
+            if candidate not in self._futures:
+                self._futures[candidate] = self._threads.submit(self._fetch, self._order[candidate])
+        outside_window = [
+            candidate for candidate in self._futures if not number - 1 <= candidate <= number + READ_AHEAD
+        ]
+        needed = [candidate for candidate in outside_window if self._uses[candidate] > 0][-_MAX_KEPT:]
+        for old in set(outside_window).difference(needed):
             del self._futures[old]
         return self._futures[number].result()
 
 
 def _blocks(source: ReadSource) -> range:
+    """Return the numbers of the blocks that contain a source's bytes."""
     size = source.index.content_block_bytes
     return range(source.start // size, -(-source.stop // size)) if source.start < source.stop else range(0)
 
@@ -327,9 +340,9 @@ def _blocks(source: ReadSource) -> range:
 def _by_block(ranges: Sequence[BlockRange]) -> dict[tuple[int, int, int], int]:
     """Return the number of the range that has each block, by the id of its index, its file and its own number."""
     return {
-        (id(one.index), one.file, block): number
-        for number, one in enumerate(ranges)
-        for block in range(one.first, one.stop)
+        (id(block_range.index), block_range.file, block): number
+        for number, block_range in enumerate(ranges)
+        for block in range(block_range.first, block_range.stop)
     }
 
 

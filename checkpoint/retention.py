@@ -1,5 +1,8 @@
 """Decides which checkpoints to keep, and deletes the others.
 
+A participant calls `clean_up_run` and `remove_abandoned` as the run saves checkpoints. The driver also calls
+`clean_up_run`, after it has copied or evaluated one.
+
 The manifest of a checkpoint is deleted first, so no manifest ever names missing files. If the store still has it
 afterwards, the files stay as well. Unfinished checkpoints are deleted when they are older than the newest good one,
 or when the run has abandoned them.
@@ -20,7 +23,7 @@ from checkpoint.storage.store import Store
 ROOM_FACTOR = 1.05
 """A checkpoint takes up to this many times the bytes of its tensors."""
 MAX_COMPARED = 16
-"""Checkpoints that are kept for ever, beyond `keep_last`, which a run still reads to compare losses or to roll back."""
+"""How many of the permanent checkpoints, beyond `keep_last`, a run still reads to compare losses or to roll back."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +57,7 @@ class CleanupResult:
 
 
 def recent_catalog(store: Store, policy: RetentionPolicy) -> list[CatalogEntry]:
-    """Return the catalog without the old ones of those that stay for ever, so that its cost does not grow with a run.
+    """Return the catalog without the older permanent checkpoints, so that its cost does not grow with the run.
 
     Raises StoreError.
     """
@@ -77,19 +80,21 @@ def outdated(found: Sequence[CatalogEntry], policy: RetentionPolicy, now: float)
         policy: the rules.
         now: seconds since 1970.
     """
-    ordered = sorted(found, key=lambda one: one.id, reverse=True)
-    good = [one for one in ordered if one.state is CheckpointState.GOOD]
+    ordered = sorted(found, key=lambda entry: entry.id, reverse=True)
+    good = [entry for entry in ordered if entry.state is CheckpointState.GOOD]
     if not good:
         return []
-    keep = {one.id for one in good[: max(1, policy.keep_last)]}
-    named = [one.manifest.best for one in good if one.id in keep and one.manifest is not None]
+    keep = {entry.id for entry in good[: max(1, policy.keep_last)]}
+    named = [entry.manifest.best for entry in good if entry.id in keep and entry.manifest is not None]
     keep |= {best.checkpoint for best in named if best is not None and best.checkpoint is not None}
-    for one in good:
-        age = now - (one.manifest.created if one.manifest is not None else now)
-        if policy.keep_every_n and one.id.commit % policy.keep_every_n == 0 and not 0 < policy.max_age_s < age:
-            keep.add(one.id)
-    diverged = [one.id for one in ordered if one.state is CheckpointState.DIVERGED]
-    readable = [one.id for one in ordered if one.state in (CheckpointState.GOOD, CheckpointState.DAMAGED)]
+    for entry in good:
+        age = now - (entry.manifest.created if entry.manifest is not None else now)
+        is_periodic = policy.keep_every_n and entry.id.commit % policy.keep_every_n == 0
+        has_expired = 0 < policy.max_age_s < age
+        if is_periodic and not has_expired:
+            keep.add(entry.id)
+    diverged = [entry.id for entry in ordered if entry.state is CheckpointState.DIVERGED]
+    readable = [entry.id for entry in ordered if entry.state in (CheckpointState.GOOD, CheckpointState.DAMAGED)]
     return [id for id in readable if id < good[0].id and id not in keep] + diverged[max(1, policy.keep_last) :]
 
 
@@ -107,10 +112,10 @@ def clean_up(
 
     Raises StoreError; some checkpoints may be deleted already.
     """
-    found = catalog(store, deep=True) if deep else recent_catalog(store, policy)
+    entries = catalog(store, deep=True) if deep else recent_catalog(store, policy)
     removed = []
     kept_back = []
-    for id in outdated(found, policy, now):
+    for id in outdated(entries, policy, now):
         if id in busy:
             continue
         store.delete([id.manifest])
@@ -119,7 +124,7 @@ def clean_up(
             continue
         store.delete_folder(id.folder)
         removed.append(id)
-    return CleanupResult(tuple(removed), _remove_unfinished(store, found, policy, busy), tuple(kept_back))
+    return CleanupResult(tuple(removed), _remove_unfinished(store, entries, policy, busy), tuple(kept_back))
 
 
 def clean_up_run(
@@ -132,25 +137,26 @@ def clean_up_run(
 ) -> int:
     """Delete the checkpoints that are not kept, of a run and of those that it continues; return their number.
 
-    While the disk has no room for another one, none waits for an evaluation, and then fewer than `keep_last` stay.
-    Otherwise none would ever follow.
+    If the disk has no room for another checkpoint, first delete those that wait for an evaluation, and then lower
+    `keep_last` step by step. Otherwise the run could never save again.
 
     Args:
-        store: of the run.
+        store: the run's store.
         rules: its settings.
         run: its id.
         now: seconds since 1970.
         busy: checkpoints that stay in any case.
-        named: sealed ones that are known to be the run's, the newest last. Forged ones must not displace them.
+        named: sealed (encrypted) checkpoints that are known to be the run's, the newest last. Forged ones must not
+            displace them.
     """
     policy = RetentionPolicy.of(rules)
-    found = recent_catalog(store, policy)
-    manifests = [one.manifest for one in found if one.manifest]
-    waiting = spared_for_evaluation(store, found, rules)
-    spared = {*busy, *rules.pinned_ids, *(one.id for one in manifests if not rules.may_delete(one, run))}
-    if any(one.seal for one in manifests):
+    entries = recent_catalog(store, policy)
+    manifests = [entry.manifest for entry in entries if entry.manifest]
+    waiting = spared_for_evaluation(store, entries, rules)
+    spared = {*busy, *rules.pinned_ids, *(manifest.id for manifest in manifests if not rules.may_delete(manifest, run))}
+    if any(manifest.seal for manifest in manifests):
         spared |= awaiting_consent(store)
-    needed = ROOM_FACTOR * max((one.tensor_bytes for one in manifests if one.run == run), default=0)
+    needed = ROOM_FACTOR * max((manifest.tensor_bytes for manifest in manifests if manifest.run == run), default=0)
     deleted = 0
     while True:
         deleted += len(clean_up(store, policy, now, busy={*spared, *waiting, *named[-policy.keep_last :]}).removed)
@@ -169,33 +175,34 @@ def remove_abandoned(
 ) -> tuple[CheckpointId, ...]:
     """Delete the unfinished checkpoints before the one that the run has `begun`, and return them.
 
-    The last one before it stays, because a slow member may be writing its manifest just now, unless it or a later one
-    is known to have `failed`. Raises StoreError.
+    The newest checkpoint before `begun` stays, because a slow member may be writing its manifest just now. It is
+    deleted too if it, or a later one, is known to have `failed`. Raises StoreError.
     """
-    earlier = [one for one in recent_catalog(store, policy) if one.id < begun]
+    earlier = [entry for entry in recent_catalog(store, policy) if entry.id < begun]
     removed = []
-    for one in earlier:
-        is_abandoned = one is not earlier[0] or (failed is not None and one.id <= failed)
-        if is_abandoned and one.state is CheckpointState.UNFINISHED and not store.exists(one.id.manifest):
-            store.delete_folder(one.id.folder)
-            removed.append(one.id)
+    for entry in earlier:
+        is_abandoned = entry is not earlier[0] or (failed is not None and entry.id <= failed)
+        if is_abandoned and entry.state is CheckpointState.UNFINISHED and not store.exists(entry.id.manifest):
+            store.delete_folder(entry.id.folder)
+            removed.append(entry.id)
     return tuple(removed)
 
 
 def _remove_unfinished(
-    store: Store, found: Sequence[CatalogEntry], policy: RetentionPolicy, busy: Collection[CheckpointId]
+    store: Store, entries: Sequence[CatalogEntry], policy: RetentionPolicy, busy: Collection[CheckpointId]
 ) -> tuple[CheckpointId, ...]:
-    newest = next((one.id for one in found if one.state is CheckpointState.GOOD), None)
+    """Delete the unfinished checkpoints that precede the newest good one and last changed `grace_s` before it."""
+    newest = next((entry.id for entry in entries if entry.state is CheckpointState.GOOD), None)
     info = store.info(newest.manifest) if newest is not None else None
     if newest is None or info is None or info.modified is None:
         return ()
     removed = []
-    for one in found:
-        if one.state is not CheckpointState.UNFINISHED or one.id > newest or one.id in busy:
+    for entry in entries:
+        if entry.state is not CheckpointState.UNFINISHED or entry.id > newest or entry.id in busy:
             continue
-        times = [file.modified for file in store.files(one.id.folder).values()]
+        times = [file.modified for file in store.files(entry.id.folder).values()]
         unchanged = all(time is not None and time < info.modified - policy.grace_s for time in times)
-        if unchanged and not store.exists(one.id.manifest):  # it may have been completed since the listing
-            store.delete_folder(one.id.folder)
-            removed.append(one.id)
+        if unchanged and not store.exists(entry.id.manifest):  # it may have been completed since the listing
+            store.delete_folder(entry.id.folder)
+            removed.append(entry.id)
     return tuple(removed)

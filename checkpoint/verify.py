@@ -1,6 +1,7 @@
 """Verifies every byte of a checkpoint against the hashes in its manifest and indexes, and that values are finite.
 
-A sealed checkpoint needs no key for that, as its hashes are of the ciphertext. Only its writers have seen its values.
+`catalog` calls this for a deep inspection. A sealed (encrypted) checkpoint needs no key for it, as its hashes are of
+the ciphertext. Its values are not checked here: only its writers have seen them.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def _verify_data(store: Store, id: CheckpointId, index: PartIndex) -> Iterator[D
     is_spread = is_kept(store)
     for number, file in enumerate(index.files):
         path = f"{id.stage(index.stage)}/{index.file_name(number)}"
-        if is_spread and not store.exists(path):  # its keepers verify it
+        if is_spread and not store.exists(path):  # the members who have the file verify it
             continue
         end_of_last = b""
         for first in range(0, len(file.blocks), step):
@@ -71,6 +72,7 @@ def _not_finite(index: PartIndex, number: int, start: int, data: bytes) -> str |
     """Return a tensor with a value that is not finite in this part of a data file, which begins at `start`."""
     for entry in index.entries:
         width = DTYPE_BYTES[entry.slice.dtype]
+        # The position of the entry's first whole value in `data`: `start`, rounded up to the entry's grid of values.
         begin = max(entry.payload, start + (entry.payload - start) % width)
         count = (min(entry.payload + entry.slice.nbytes, start + len(data)) - begin) // width
         if entry.file == number and count > 0 and not is_finite(entry.slice.dtype, data, begin - start, count):

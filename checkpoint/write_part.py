@@ -1,4 +1,8 @@
-"""Writes one part of a stage from an iterable of tensors, at once or in steps between other work."""
+"""Writes one part of a stage from an iterable of tensors, at once or in steps between other work.
+
+A *part* is the share of a stage's tensors that one participant saves in a checkpoint. The caller offers the stage's
+tensors. This module picks the rows that belong to the part, and passes them to a `PartWriter`.
+"""
 
 from __future__ import annotations
 
@@ -83,4 +87,5 @@ def write_in_steps(
 
 
 def _inside(piece: TensorSlice, held: TensorSlice) -> bool:
+    """Whether `held` contains all of `piece`. An empty piece overlaps nothing, so its shape is compared instead."""
     return piece.overlap(held) == piece or (not piece.elements and piece.sizes[1:] == held.sizes[1:])

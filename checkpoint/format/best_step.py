@@ -1,4 +1,8 @@
-"""The step with the lowest validation loss, as decisions and manifests record it."""
+"""The step with the lowest validation loss, as decisions and manifests record it.
+
+A run keeps the checkpoint with the lowest validation loss, and may stop early when that loss no longer falls. Both need
+this record, which is saved so that it survives a resume.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +44,13 @@ class BestStep:
         """Whether all values have their types and ranges."""
         counts = (self.commit, self.kept_timeline, self.kept_commit, self.last_commit)
         return (
-            all(isinstance(one, int) and 0 <= one <= MAX_COMMIT for one in counts)
+            all(isinstance(value, int) and 0 <= value <= MAX_COMMIT for value in counts)
             and self.kept_timeline <= MAX_TIMELINE
-            and all(isinstance(one, float) and abs(one) <= MAX_LOSS for one in (self.loss, self.kept_loss))
+            and all(isinstance(value, float) and abs(value) <= MAX_LOSS for value in (self.loss, self.kept_loss))
         )
 
     def to_json(self) -> JsonObject:
-        """Return the form that a manifest has."""
+        """Return the record as it is stored in a manifest."""
         return asdict(self)
 
     @classmethod
@@ -54,5 +58,5 @@ class BestStep:
         """Read what `to_json` has returned. Anything else gives None."""
         if not isinstance(value, dict) or not value.keys() >= cls.__dataclass_fields__.keys():
             return None
-        found = cls(**{name: value[name] for name in cls.__dataclass_fields__})
-        return found if found.is_plausible else None
+        best = cls(**{name: value[name] for name in cls.__dataclass_fields__})
+        return best if best.is_plausible else None

@@ -32,5 +32,5 @@ def wrong_blocks(data: bytes | memoryview, first: int, block_bytes: int, expecte
         block_bytes: size of a block.
         expected: hashes of all blocks of the file.
     """
-    found = block_digests(data, block_bytes)
-    return [first + i for i, one in enumerate(found) if one != expected[first + i]]
+    actual = block_digests(data, block_bytes)
+    return [first + i for i, block_hash in enumerate(actual) if block_hash != expected[first + i]]

@@ -1,4 +1,9 @@
-"""Which layers each key and group has ever held. `sharding.plan.layer_shares` says how layers are numbered."""
+"""Records which layers of the model each participant and each group has ever held.
+
+Whoever collects all stages has the whole model, so a run can limit the share of the layers that anybody receives. A
+*key* is a participant's identity, and a *group* is a set of keys that count as one holder. Weights cannot be taken
+back, so these records only grow. `sharding.plan.layer_shares` says how layers are numbered.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 MAX_LAYERS = 1 << 14
-"""No model has as many. Higher numbers are left out, so that a damaged record cannot fill the memory."""
+"""A bound above any model's number of layers. Higher numbers are left out, so that a damaged record cannot fill the
+memory."""
 
 
 @dataclass(frozen=True, order=True)
@@ -25,6 +31,7 @@ class Holding:
         """Return the holding of a key that has these layers. A key that is its own group is in none."""
         spans: list[tuple[int, int]] = []
         for layer in sorted(set(layers)):
+            # A layer that directly follows the last span extends it.
             first = spans.pop()[0] if spans and spans[-1][1] == layer else layer
             spans.append((first, layer + 1))
         return Holding(key, "" if group == key else group, tuple(spans))
@@ -42,14 +49,15 @@ class Holdings:
         self._entries: dict[tuple[str, str], frozenset[int]] = {}
         self._layers: dict[str, frozenset[int]] = {}
         for source in sources:
-            for one in source:
-                self.add(one.key, one.group, one.layers)
+            for holding in source:
+                self.add(holding.key, holding.group, holding.layers)
 
     def add(self, key: str, group: str, layers: Iterable[int]) -> None:
         """Record that a key of a group has these layers."""
         group = group or key
         added = frozenset(layers)
-        self._layers[key], self._layers[group] = self.of(key) | added, self.of(group) | added
+        self._layers[key] = self.of(key) | added
+        self._layers[group] = self.of(group) | added
         self._entries[key, group] = self._entries.get((key, group), frozenset()) | added
 
     def of(self, *holders: str) -> frozenset[int]:

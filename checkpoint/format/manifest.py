@@ -2,7 +2,7 @@
 
 The manifest has the hashes of all part indexes, and an index has the hashes of all blocks of its data files. The
 manifest's own hash detects damage, not manipulation: anyone with write access to the store can write another manifest.
-So the decisions of a sealed run name the hash of the whole file.
+So in a run with sealed (encrypted) checkpoints, the decisions name the hash of the whole file.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ VERSION = 2
 TIMELINE_FIELDS = {version_1.VERSION: version_1.TIMELINE_FIELD, 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
 OPEN = "open"
-"""Key of `data_position`: strangers have reported the loss, so it is no reason to refuse a checkpoint."""
+"""Key of `data_position`: set in an open run. Strangers have reported its loss, so a high loss is no reason to refuse a
+checkpoint."""
 BOUNDARIES = "boundaries"
 """Key of `data_position`: the layers before which a codec drops channels. A model adapts to that, at these places."""
 MIX_START = "mix_start"
@@ -150,7 +151,7 @@ def parse_manifest(data: bytes) -> Manifest:
         seal=SealTerms.from_json(fields.take("seal")) if version == SEALED_VERSION else None,
     )
     fields.done()
-    if not manifest.stages or [one.stage for one in manifest.stages] != list(range(len(manifest.stages))):
+    if not manifest.stages or [receipt.stage for receipt in manifest.stages] != list(range(len(manifest.stages))):
         raise MalformedError("its stages are not 0, 1, 2, ... in order")
     if any((stage.dcp is None) != (manifest.seal is not None) for stage in manifest.stages):
         raise MalformedError("only some of it is sealed")

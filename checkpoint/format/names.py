@@ -74,8 +74,8 @@ class CheckpointId:
     @classmethod
     def parse(cls, folder: str) -> CheckpointId | None:
         """Return the id that belongs to a folder's name; None when the folder is not a checkpoint."""
-        found = _FOLDER.fullmatch(folder)
-        return cls(int(found[2]), int(found[3]), found[1]) if found else None
+        match = _FOLDER.fullmatch(folder)
+        return cls(int(match[2]), int(match[3]), match[1]) if match else None
 
 
 @dataclass(frozen=True)

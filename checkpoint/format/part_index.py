@@ -1,8 +1,11 @@
 """The index of a part: the tensor slices in its data files, their positions, and the hash of each block.
 
+A *part* is the share of a stage's tensors that one participant writes. `PartWriter` builds its index, and `Reader` uses
+the index to fetch and verify only the blocks that it needs.
+
 An entry is one slice as written by `torch.save`, the format of torch.distributed.checkpoint. `payload` is the position
 of the slice's values in it (C order, little-endian), so a reader needs neither torch.load nor the whole entry.
-In a sealed part an entry is only the values, and positions count the decrypted bytes of the file.
+In a sealed (encrypted) part an entry is only the values, and positions count the decrypted bytes of the file.
 """
 
 from __future__ import annotations
@@ -86,7 +89,7 @@ class PartIndex:
         """Whether it is sealed by these terms; for None, whether it is plain."""
         if terms is None:
             return not self.terms
-        counts = {len(one) for key in self.keys for one in (key.shares, key.share_hashes)}
+        counts = {len(per_trustee) for key in self.keys for per_trustee in (key.shares, key.share_hashes)}
         return self.terms == terms.digest and counts <= {len(terms.trustees)}
 
     def file_name(self, number: int) -> str:
@@ -129,7 +132,8 @@ def parse_index(data: bytes) -> PartIndex:
     part = fields.integer("part", 0, MAX_PARTS)
     parts = fields.integer("parts", 1, MAX_PARTS)
     writer = fields.name("writer", WRITER_NAME)
-    block = fields.integer("block_bytes", 1 + TAG_BYTES * bool(terms), 1 << 30)
+    smallest_block = 1 + TAG_BYTES if terms else 1
+    block = fields.integer("block_bytes", smallest_block, 1 << 30)
     files = fields.items("files", MAX_FILES, lambda value, where: _file(value, where, block, bool(terms)))
     if terms and sorted(key.layer for key in keys) != sorted({file.layer or 0 for file in files}):
         raise MalformedError("it does not have one key for each layer")

@@ -1,4 +1,8 @@
-"""Receipts: small JSON objects that writers send to the participant that commits. The manifest lists them."""
+"""Receipts: small JSON objects that writers send to the participant that commits. The manifest lists them.
+
+A stage is divided into *parts*, which its replicas write separately. A receipt has sizes and hashes instead of data, so
+a checkpoint can be completed without reading its tensors again.
+"""
 
 from __future__ import annotations
 

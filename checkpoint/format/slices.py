@@ -1,7 +1,8 @@
 """Slices of named tensors, and how a stage's tensors are divided between writers. Does not import torch.
 
 A slice has `offsets` and `sizes` in a tensor of the full shape `shape`. A whole tensor is a slice, and so are the shard
-of a tensor-parallel rank and the rows of any slice. The checkpoint format consists of slices only.
+of a tensor-parallel rank and the rows of any slice. The checkpoint format consists of slices only. A stage's
+*inventory* is the list of all its slices, and a *part* is the share of them that one writer saves.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ CUSTOM_INNER = "optimizer.custom_inner_"
 CUSTOM_OUTER = "optimizer.custom_outer_"
 """A custom optimizer has one vector for each parameter, whose name begins like this. Zeros are no state."""
 INNER_MOMENTS = (FIRST_MOMENT, SECOND_MOMENT, "optimizer.momentum_buffer.", CUSTOM_INNER)
-"""What inner steps change, so that each replica has its own."""
+"""The prefixes of the state that local steps change. Each replica has its own values of it."""
 _AVERAGES = (*INNER_MOMENTS, "optimizer.outer_momentum.", CUSTOM_OUTER)
 _STEP_COUNT = "optimizer.step."
 
@@ -114,18 +115,21 @@ def split_rows(one: TensorSlice, most_bytes: int) -> Iterator[tuple[int, int]]:
     """Yield row ranges (first, stop) that cover a slice, each of at most `most_bytes` or a single row."""
     if not one.rows:
         yield 0, 0
-    step = max(1, most_bytes // max(1, one.nbytes // max(1, one.rows)))
+    row_bytes = one.nbytes // max(1, one.rows)
+    step = max(1, most_bytes // max(1, row_bytes))
     yield from ((first, min(one.rows, first + step)) for first in range(0, one.rows, step))
 
 
 def without_averages(inventory: Iterable[SliceLike]) -> list[SliceLike]:
     """Return an inventory without the optimizer's running averages. What the codec has learned stays.
 
-    AdamW's step counts go with its moments, so that it corrects its bias as in a new training.
+    AdamW's step counts are left out with its moments, so that it corrects its bias as in a new training.
     """
     slices = list(inventory)
-    counts = {_STEP_COUNT + one.name.removeprefix(FIRST_MOMENT) for one in slices if one.name.startswith(FIRST_MOMENT)}
-    return [one for one in slices if not one.name.startswith(_AVERAGES) and one.name not in counts]
+    counts = {
+        _STEP_COUNT + piece.name.removeprefix(FIRST_MOMENT) for piece in slices if piece.name.startswith(FIRST_MOMENT)
+    }
+    return [piece for piece in slices if not piece.name.startswith(_AVERAGES) and piece.name not in counts]
 
 
 def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[TensorSlice, ...]:
@@ -134,19 +138,19 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
     The result depends only on the arguments, so all replicas of a stage agree without communication. The inventory is
     divided at multiples of 1/parts of its bytes, rounded up to a row: parts are contiguous and nearly equal in size.
 
-    Both moments of a row are in one part. With local steps each writer has its own, and one's first moment over
-    another's second can be huge: that is 0 for the embedding of a token that the other has never seen. So is
-    all of a custom inner optimizer's state of a parameter.
+    Both AdamW moments of a row are in the same part. With local steps each writer has its own moments, and one writer's
+    first moment divided by another's second can be huge: the second is 0 for the embedding of a token that its writer
+    has never seen. A custom inner optimizer's state of a parameter is not divided at all.
     """
-    slices = [TensorSlice.of(one) for one in inventory]
-    total = sum(one.nbytes for one in slices)
+    slices = [TensorSlice.of(piece) for piece in inventory]
+    total = sum(piece.nbytes for piece in slices)
     low = part * total // parts
     high = (part + 1) * total // parts
     mine: list[TensorSlice] = []
     at = 0
     for group in _divided_together(slices):
         rows = group[0].rows
-        nbytes = sum(one.nbytes for one in group)
+        nbytes = sum(piece.nbytes for piece in group)
         first, stop = (_row(bound - at, nbytes // max(1, rows), rows) for bound in (low, high))
         if group[0].name.startswith(CUSTOM_INNER):  # it goes to the part in which it begins
             first, stop = (rows if bound else 0 for bound in (first, stop))
@@ -155,20 +159,20 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
         if not nbytes:  # slices without elements belong to the first part
             first, stop = (0, rows) if part == 0 else (0, 0)
         if first < stop or (part == 0 and not nbytes):
-            mine += (one.take_rows(first, stop) for one in group)
+            mine += (piece.take_rows(first, stop) for piece in group)
         at += nbytes
     return tuple(mine)
 
 
 def _divided_together(slices: Iterable[TensorSlice]) -> list[list[TensorSlice]]:
-    """Return each slice alone, but a second moment with the first one before it."""
+    """Group the slices that must be cut at the same rows: a second moment joins the first moment just before it."""
     groups: list[list[TensorSlice]] = []
-    for one in slices:
-        first_moment = replace(one, name=FIRST_MOMENT + one.name.removeprefix(SECOND_MOMENT))
-        if one.name.startswith(SECOND_MOMENT) and groups[-1:] == [[first_moment]]:
-            groups[-1].append(one)
+    for piece in slices:
+        first_moment = replace(piece, name=FIRST_MOMENT + piece.name.removeprefix(SECOND_MOMENT))
+        if piece.name.startswith(SECOND_MOMENT) and groups[-1:] == [[first_moment]]:
+            groups[-1].append(piece)
         else:
-            groups.append([one])
+            groups.append([piece])
     return groups
 
 
@@ -182,14 +186,14 @@ def coverage_error(slices: Sequence[TensorSlice], target: TensorSlice) -> str | 
 
     The text is the end of a sentence about a checkpoint or stage.
     """
-    ordered = sorted((one for one in slices if one.elements), key=lambda one: one.offsets)
-    for i, one in enumerate(ordered):
+    ordered = sorted((piece for piece in slices if piece.elements), key=lambda piece: piece.offsets)
+    for i, piece in enumerate(ordered):
         for other in ordered[i + 1 :]:
-            if other.offsets and other.offsets[0] >= one.offsets[0] + one.sizes[0]:
+            if other.offsets and other.offsets[0] >= piece.offsets[0] + piece.sizes[0]:
                 break
-            if one.overlap(other):
+            if piece.overlap(other):
                 return f"has elements of {target.name!r} twice"
-    missing = target.elements - sum(common.elements for one in ordered if (common := one.overlap(target)))
+    missing = target.elements - sum(common.elements for piece in ordered if (common := piece.overlap(target)))
     return f"lacks {missing} of {target.elements} elements of {target.name!r}" if missing else None
 
 

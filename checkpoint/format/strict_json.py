@@ -1,5 +1,8 @@
 """Strict JSON: canonical encoding, limits on size and depth, and typed access to fields.
 
+Manifests, indexes and receipts come from a store or a peer, so they may be damaged or hostile. They are all parsed
+here.
+
 A value has exactly one encoding (sorted keys, no spaces, no duplicate keys), so a changed byte is either another value
 or an error. Size and depth are checked before parsing.
 """
@@ -53,10 +56,11 @@ def decode(data: bytes, limit: int) -> JsonObject:
         raise MalformedError("it is not JSON") from None
     depth = 0
     may_be_deep = text.count("[") + text.count("{") > MAX_DEPTH
-    for found in _BRACKETS.finditer(text) if may_be_deep else ():
-        depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(found[0], 0)
-        if depth > MAX_DEPTH:
-            raise MalformedError(f"it is nested more than {MAX_DEPTH} levels deep")
+    if may_be_deep:
+        for token in _BRACKETS.finditer(text):  # a string is one token, so brackets in it do not count
+            depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(token[0], 0)
+            if depth > MAX_DEPTH:
+                raise MalformedError(f"it is nested more than {MAX_DEPTH} levels deep")
     try:
         value = json.loads(text)
     except ValueError, RecursionError:
@@ -119,7 +123,7 @@ class Fields:
         value = self.take(key)
         if not isinstance(value, list) or len(value) > most:
             raise MalformedError(f"{self._where}: {key!r} is not a list of at most {most} items")
-        if any(type(one) is not int or not 0 <= one <= high for one in value):
+        if any(type(item) is not int or not 0 <= item <= high for item in value):
             raise MalformedError(f"{self._where}: {key!r} has items that are not integers from 0 to {high}")
         return tuple(value)
 
@@ -128,7 +132,7 @@ class Fields:
         value = self.take(key)
         if not isinstance(value, list) or len(value) > most:
             raise MalformedError(f"{self._where}: {key!r} is not a list of at most {most} items")
-        return tuple(read(one, f"{self._where}, {key}[{i}]") for i, one in enumerate(value))
+        return tuple(read(item, f"{self._where}, {key}[{i}]") for i, item in enumerate(value))
 
     def object(self, key: str) -> JsonObject:
         """Return a JSON object without looking into it."""

@@ -1,4 +1,8 @@
-"""Writes a tensor slice as `torch.save` does, and fills a tensor from its bytes. Functions import torch when called."""
+"""Writes a tensor slice as `torch.save` does, and fills a tensor from its bytes. Functions import torch when called.
+
+An *entry* is one slice in a checkpoint's data file. It is a zip archive of `torch.save`, so that torch can load it.
+Tessera only notes where the raw values lie in the archive, and later reads them from there without unpickling.
+"""
 
 from __future__ import annotations
 
@@ -55,11 +59,13 @@ def _flat_bytes(values: Tensor) -> npt.NDArray[np.uint8]:
 def _payload(entry: memoryview, size: int) -> int:
     """Return the position of the tensor's values in an archive of torch.save, which does not compress them."""
     with zipfile.ZipFile(_Readable(entry)) as archive:
-        (info,) = [one for one in archive.infolist() if one.filename.endswith("/data/0")]
+        (info,) = [member for member in archive.infolist() if member.filename.endswith("/data/0")]
         assert info.compress_type == zipfile.ZIP_STORED and info.file_size == size
+        # A zip member's header has 30 fixed bytes. They end with the lengths of the name and of the extra field, which
+        # both precede the data.
         header = entry[info.header_offset : info.header_offset + 30]
-        names = int.from_bytes(header[26:28], "little") + int.from_bytes(header[28:30], "little")
-        return info.header_offset + 30 + names
+        variable_bytes = int.from_bytes(header[26:28], "little") + int.from_bytes(header[28:30], "little")
+        return info.header_offset + 30 + variable_bytes
 
 
 class _Readable(io.RawIOBase):

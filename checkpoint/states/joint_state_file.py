@@ -1,5 +1,8 @@
 """Several ranks write one state file, each its own slices in their place. The bytes are those of `write_state`.
 
+A *state file* has a whole stage; see `state_file`. It serves as a snapshot, or for another replica to fetch. Rank 0
+creates the file, all ranks write their values at the right offsets, and rank 0 appends the index.
+
 A rank hashes the blocks that it fills alone while it writes them. A block that has values of several ranks is read back
 afterwards, by the rank whose values begin it.
 """
@@ -46,14 +49,14 @@ def write_state_jointly(
     """Write a state together with the other ranks, and return when it is whole.
 
     Args:
-        ranks: that write it.
+        ranks: the processes that write the state.
         create: called on rank 0. Its context has an empty file, and ends with an error if any rank has failed.
-        stage: that the state belongs to.
+        stage: the stage that the state belongs to.
         inventory: the whole tensors of the stage.
         own: this rank's slices, best in the order of the inventory; each is a range of its flattened tensor. They are
             removed as they are written, so that their memory becomes free.
         block_bytes: size of the blocks that get a hash.
-        must_be_finite: whether other values are an error.
+        must_be_finite: whether an infinite value or a NaN is an error.
 
     Raises on all ranks: OSError, DivergedError, and ValueError when the slices do not add up to the inventory.
     """
@@ -64,6 +67,7 @@ def write_state_jointly(
     with contextlib.ExitStack() as created:
 
         def begin(_: object) -> str:
+            """On rank 0: create the file at its full size, and return a path by which all ranks can open it."""
             files.append(created.enter_context(create()))
             files[0].truncate(size)
             return _path_for_other_processes(files[0])
@@ -75,8 +79,9 @@ def write_state_jointly(
             if sum(written) != size:
                 raise ValueError(f"the ranks have written {sum(written)} bytes of a state of {size}.")
 
-        def end(found: list[dict[int, str]]) -> None:
-            hashes = {number: block for of_rank in found for number, block in of_rank.items()}
+        def end(hashes_by_rank: list[dict[int, str]]) -> None:
+            """On rank 0: append the index with the hashes of all ranks, and complete the file."""
+            hashes = {number: block for of_rank in hashes_by_rank for number, block in of_rank.items()}
             blocks = [hashes[number] for number in range(-(-size // block_bytes))]
             files[0].seek(size)
             write_index(files[0], index_of(stage, inventory, block_bytes, blocks))
@@ -136,6 +141,7 @@ class _RankWriter:
         return written
 
     def _add(self, data: memoryview, at: int) -> None:
+        """Hash bytes that are written at `at`. A block gets its hash here only if this rank writes it all, in order."""
         while data:
             number, skipped = divmod(at, self._block_bytes)
             piece = data[: self._block_bytes - skipped]

@@ -1,7 +1,8 @@
 """Deletes files of gigabytes without a wait.
 
 A file system frees the blocks of a file when it has no name any more and nobody has it open, which can take a second.
-Here the last one to have it open is a thread, so that an event loop can delete states.
+So the file is opened before it is unlinked, and a thread closes it. An event loop can then delete state files without
+blocking.
 """
 
 from __future__ import annotations

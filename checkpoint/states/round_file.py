@@ -1,5 +1,8 @@
 """One round's average as a file, from which the state after that round can be computed again.
 
+With local steps, a snapshot need not be a whole state. The average of the replicas is enough to repeat the round's
+outer step on the previous snapshot; see `snapshot_folder`. The file consists of:
+
 the chunks as they have travelled | header in JSON | size and hash of the header
 """
 
@@ -33,7 +36,7 @@ class RoundTerms:
 
     step: int
     length: int
-    """The steps of the round."""
+    """The number of steps in the round."""
     elements: int
     replicas: int
     """The number of replicas for which its chunks were cut."""
@@ -56,7 +59,7 @@ def write_round(file: BinaryIO, terms: RoundTerms, chunks: Sequence[Chunk]) -> N
 
 
 class StoredRound:
-    """An open file, which stays readable after it is deleted. Raises DamagedError."""
+    """An open round file, which stays readable after it is deleted. Raises DamagedError."""
 
     def __init__(self, path: Path) -> None:
         self._name = path.name

@@ -1,4 +1,9 @@
-"""A state that replicas fetch in chunks: at the one that provides it, and at the one that receives it."""
+"""Both ends of the transfer of a stage's state between replicas.
+
+A replica that joins or has fallen behind needs its stage's state from the others. The provider reads blocks from a
+state file (`ProvidedState`) or from its shards' memory (`LiveState`). The receiver checks each block against its hash,
+and assembles a state file (`ReceivedState`).
+"""
 
 from __future__ import annotations
 
@@ -25,8 +30,10 @@ PREFIX_BYTES = 16
 
 
 class ProvidedState:
-    """An open state file, of which others fetch blocks. It loses its name, unless it `keeps_name`, as a snapshot does.
-    So its space is free when this object or the process is gone.
+    """An open state file, of which other replicas fetch blocks.
+
+    The file is unlinked at once, so its space is free when this object or the process is gone. Pass `keeps_name` for a
+    file that has to stay, such as a snapshot.
 
     Raises DamagedError when the file cannot be read.
     """
@@ -76,20 +83,20 @@ class LiveState:
         """Return a block."""
         start = block * self._state.block_bytes
         stop = min(start + self._state.block_bytes, self._starts[-1])
-        found = []
+        segments = []
         for piece in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
             path, offset, size = self._state.pieces[piece]
             first = max(0, start - self._starts[piece])
-            found.append(os.pread(self._files[path], min(size, stop - self._starts[piece]) - first, offset + first))
-        return np.frombuffer(b"".join(found), np.float32)
+            segments.append(os.pread(self._files[path], min(size, stop - self._starts[piece]) - first, offset + first))
+        return np.frombuffer(b"".join(segments), np.float32)
 
 
 class ReceivedState:
     """A state file that is filled block by block, in any order and by several threads.
 
     Args:
-        path: of the file, which is replaced.
-        stage: that the state belongs to.
+        path: where to write. An existing file is replaced.
+        stage: the stage that the state belongs to.
         inventory: slices of the stage.
         block_bytes: size of all blocks but the last.
 
@@ -100,7 +107,7 @@ class ReceivedState:
         self._stage = stage
         self._inventory = inventory
         self._block_bytes = block_bytes
-        self._size = sum(TensorSlice.of(one).nbytes for one in inventory)
+        self._size = sum(TensorSlice.of(described).nbytes for described in inventory)
         self._blocks: dict[int, str] = {}
         self._lock = threading.Lock()
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -114,13 +121,13 @@ class ReceivedState:
         Raises OSError.
         """
         data = np.ascontiguousarray(values).data.cast("B")
-        found = digest(data)
-        if bytes.fromhex(found)[:PREFIX_BYTES] != expected:
+        block_hash = digest(data)
+        if bytes.fromhex(block_hash)[:PREFIX_BYTES] != expected:
             return False
         self._write(data, block * self._block_bytes)
         with self._lock:
             is_new = block not in self._blocks  # a second copy must not cut off the index while shards read it
-            self._blocks[block] = found
+            self._blocks[block] = block_hash
             if is_new and len(self._blocks) == -(-self._size // self._block_bytes):
                 self._finish()
         return True

@@ -1,6 +1,8 @@
 """Local snapshots: the newest states of a participant's stage on its own disk, in case all other replicas are lost.
 
-A snapshot is a whole state, or the average of one round on top of an earlier snapshot.
+A snapshot is a whole state (`.state`), or the average of one round of local steps (`.round`) on top of an earlier
+snapshot. A *chain* is a whole state followed by the rounds that lead from it to a snapshot. Loading that snapshot needs
+every file of its chain.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class SnapshotFolder:
     Args:
         folder: created by the first `save`.
         stage: snapshots of other stages are ignored.
-        prunes: whether it keeps only the newest snapshots of its stage. Otherwise the caller chooses which ones go.
+        prunes: whether it keeps only the newest snapshots of its stage. Otherwise the caller deletes them.
     """
 
     def __init__(self, folder: Path, stage: int, *, prunes: bool = True) -> None:
@@ -53,6 +55,7 @@ class SnapshotFolder:
         return self._chains().get((timeline, commit), [self.path(timeline, commit)])
 
     def _chains(self) -> dict[Place, list[Path]]:
+        """Return the files of each snapshot whose chain is complete, the whole state first."""
         chains = {place: [path] for place, path in self._found().items()}
         for place, before, path in self._rounds():
             if before in chains:
@@ -73,8 +76,9 @@ class SnapshotFolder:
         return len(rounds) < MAX_ROUNDS and sum(rounds) < MAX_ROUND_STATES * state
 
     def _found(self) -> dict[tuple[int, int], Path]:
-        found = all_snapshots(self._folder).items()
-        return {(timeline, commit): path for (stage, timeline, commit), path in found if stage == self.stage}
+        """Return the whole states of this stage, by timeline and commit."""
+        states = all_snapshots(self._folder).items()
+        return {(timeline, commit): path for (stage, timeline, commit), path in states if stage == self.stage}
 
     def path(self, timeline: int, commit: int) -> Path:
         """Return where a snapshot is, or would be."""
@@ -103,6 +107,7 @@ class SnapshotFolder:
 
     @contextlib.contextmanager
     def _writing(self, path: Path) -> Iterator[BinaryIO]:
+        """Write a file atomically. With `prunes`, then delete the files that the newest snapshots do not need."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with atomic_large_write(path) as file:
             yield file
@@ -138,12 +143,12 @@ class SnapshotFolder:
 
 def all_snapshots(folder: Path) -> dict[tuple[int, int, int], Path]:
     """Return the whole states in a folder, by stage, timeline and commit."""
-    found = {}
+    states = {}
     with contextlib.suppress(OSError):
         for path in folder.iterdir():
             if match := _NAME.fullmatch(path.name):
-                found[int(match[1]), int(match[2]), int(match[3])] = path
-    return found
+                states[int(match[1]), int(match[2]), int(match[3])] = path
+    return states
 
 
 def delete_snapshots_from(folder: Path, timeline: int) -> None:

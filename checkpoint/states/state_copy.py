@@ -1,4 +1,8 @@
-"""Writes a copy of a state file whose chunks arrive in any order, and verifies it without reading it again."""
+"""Writes a copy of a state file whose chunks arrive in any order, and verifies it without reading it again.
+
+The file's index has a hash for each block of values, and a chunk is exactly one block. So each chunk is hashed as it is
+written, and `wrong_chunks` compares these hashes with the index once that has arrived too.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from checkpoint.states.state_file import FOOTER, index_in
 from checkpoint.storage.atomic_file import atomic_large_write
 
 _ARRIVING = "arriving.copy"
-"""The name from which the copy is renamed. New shards delete unfinished files that are named like states."""
+"""The copy's name until `finish` renames it. New shards delete unfinished files that are named like states."""
 
 
 def state_identity(path: Path) -> tuple[int, bytes]:
@@ -24,10 +28,12 @@ def state_identity(path: Path) -> tuple[int, bytes]:
 
 
 class StateCopy:
-    """The file gets its name only in `finish`; `discard` leaves nothing. All methods block, and raise OSError.
+    """A copy in progress: call `write` for all chunks, then `wrong_chunks`, and then `finish` or `discard`.
+
+    The file gets its name only in `finish`; `discard` leaves nothing. All methods block, and raise OSError.
 
     Args:
-        path: of the copy, in a folder that exists. Only one copy at a time is written there.
+        path: the copy's name, in a folder that exists. Only one copy at a time is written there.
         block_bytes: the size of a chunk, and of the blocks that the state's index has hashes of.
     """
 
@@ -56,8 +62,8 @@ class StateCopy:
             (values,) = index.files
             last, rest = divmod(values.size, self._block_bytes)
             file.seek(last * self._block_bytes)  # the index begins in the chunk of the last values
-            found = self._hashes | {last: digest(file.read(rest))}
-        return [number for number, expected in enumerate(values.blocks) if found.get(number) != expected]
+            actual = self._hashes | {last: digest(file.read(rest))}
+        return [number for number, expected in enumerate(values.blocks) if actual.get(number) != expected]
 
     def finish(self) -> None:
         """Make the copy durable, and give it its name."""

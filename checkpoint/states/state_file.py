@@ -1,10 +1,12 @@
 """A stage's whole state as one file.
 
+Snapshots have this format, and so does the state that a new replica fetches from the others:
+
     values of all tensors, one after the other | index | size and hash of the index
 
-The values have the order of the stage's inventory, with nothing between them. So all replicas write the same bytes,
-whatever their layout, and each range of them can come from another replica. The index is that of a checkpoint's part,
-so that a `Reader` reads both.
+The values have the order of the stage's inventory (its list of tensors), with nothing between them. So all replicas
+write the same bytes, whatever their layout, and each range of them can come from another replica. The index is that of
+a checkpoint's part, so that a `Reader` reads both.
 """
 
 from __future__ import annotations
@@ -39,16 +41,16 @@ def index_of(stage: int, inventory: Iterable[SliceLike], block_bytes: int, block
     """Return the index of a state.
 
     Args:
-        stage: that it belongs to.
+        stage: the stage that it belongs to.
         inventory: slices of the stage, in their order.
         block_bytes: size of the blocks that have a hash.
         blocks: BLAKE3 hash of each block, hexadecimal.
     """
     entries = []
     at = 0
-    for one in map(TensorSlice.of, inventory):
-        entries.append(Entry(one, 0, at, one.nbytes, at))
-        at += one.nbytes
+    for piece in map(TensorSlice.of, inventory):
+        entries.append(Entry(piece, 0, at, piece.nbytes, at))
+        at += piece.nbytes
     return PartIndex(stage, 0, 1, WRITER, block_bytes, (DataFile(at, tuple(blocks)),), tuple(entries))
 
 
@@ -63,7 +65,7 @@ def write_state(
 
     Args:
         file: an empty file.
-        stage: that the state belongs to.
+        stage: the stage that the state belongs to.
         inventory: slices of the stage.
         tensors: the same slices with their values, in the same order.
         block_bytes: size of the blocks that get a hash.
@@ -73,8 +75,8 @@ def write_state(
     hashes = _BlockHashes(block_bytes)
     for wanted, (described, values) in zip(inventory, tensors, strict=True):
         if (described.name, tuple(values.shape)) != (wanted.name, wanted.sizes):
-            found = f"{described.name!r} of shape {tuple(values.shape)}"
-            raise ValueError(f"tensor {wanted.name!r} of shape {wanted.sizes} was expected, but there is {found}.")
+            actual = f"{described.name!r} of shape {tuple(values.shape)}"
+            raise ValueError(f"tensor {wanted.name!r} of shape {wanted.sizes} was expected, but there is {actual}.")
         data = value_bytes(values)
         hashes.add(data)
         file.write(data)

@@ -1,4 +1,8 @@
-"""Writes files atomically and durably on the local disk."""
+"""Writes files atomically and durably on the local disk.
+
+After a crash, a reader must find the old file or the whole new one. So the data goes to a temporary file, which is
+synced and then renamed, and the folder is synced as well.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,7 @@ def _open_without_name(folder: Path) -> int | None:
         return None
     try:
         return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600)
-    except OSError:  # any other cause than the file system comes up again with a name
+    except OSError:  # if the file system is not the cause, the fallback to a named file raises it again
         return None
 
 
@@ -105,7 +109,10 @@ def fsync_handle(handle: int, folder: Path | str) -> None:
 
 
 def _full_fsync(handle: int) -> bool:
-    """Return whether macOS has emptied the disk's own cache, which its fsync does not. Network shares cannot."""
+    """On macOS, also flush the disk's own cache, which its fsync does not. Return False where that is not offered.
+
+    Network shares do not offer it.
+    """
     command = getattr(fcntl, "F_FULLFSYNC", None)
     if command is None:
         return False

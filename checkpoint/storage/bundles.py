@@ -1,5 +1,8 @@
 """Files that one member of a club offers to others, beside the checkpoints on the members' disks.
 
+A *bundle* is a set of named files, identified by a hash. The files are cut into *pieces*, which the participants copy
+among the members' folders. A member asks for a bundle by writing a *wish* into its own folder.
+
     texts/<bundle>/<hash>    a piece, named by its hash. The one named like the bundle lists the files and their pieces
     wishes/text-<bundle>     this member keeps the bundle, and fetches the pieces that it lacks
 
@@ -31,7 +34,7 @@ _INDEX = TypeAdapter(dict[str, list[str]])
 
 @dataclass(frozen=True)
 class Bundle:
-    """Stands for some files. Its methods raise StoreError."""
+    """Identifies a set of files by the hash of their index. Its methods raise StoreError."""
 
     digest: str
     size: int
@@ -44,7 +47,9 @@ class Bundle:
     @staticmethod
     def offer(store: Store, files: Mapping[str, Path | bytes]) -> Bundle:
         """Put files into a member's store, by their names. `keep_only` decides how long they stay. Raises OSError."""
-        index = {name: [blake3(piece).hexdigest() for piece in _pieces(one)] for name, one in sorted(files.items())}
+        index = {
+            name: [blake3(piece).hexdigest() for piece in _pieces(source)] for name, source in sorted(files.items())
+        }
         listed = json.dumps(index).encode()
         bundle = Bundle(blake3(listed).hexdigest(), size_of(files))
         for content in (*files.values(), listed):
@@ -56,24 +61,25 @@ class Bundle:
         return f"{TEXTS}/{self.digest}/{piece}"
 
     def wish(self, store: Store) -> None:
-        """Let this member's participant fetch it."""
+        """Ask this member's participant to fetch the bundle."""
         store.create(WISH + self.digest, b"1")
 
     def arrived(self, store: Store) -> float:
-        """Return the share of it that is here."""
-        sizes = {path: one.size for path, one in store.files(f"{TEXTS}/{self.digest}").items()}
+        """Return the fraction of the bundle that this store has. It is 1 only when all pieces are there."""
+        sizes = {path: info.size for path, info in store.files(f"{TEXTS}/{self.digest}").items()}
         index = self._index(store)
-        pieces = [self._path(piece) for one in index.values() for piece in one]
+        pieces = [self._path(piece) for of_file in index.values() for piece in of_file]
         if index and all(path in sizes for path in pieces):
             return 1.0
         return min(0.99, sum(sizes.get(path, 0) for path in pieces) / max(1, self.size))
 
     def _index(self, store: Store) -> dict[str, list[str]]:
+        """Return file name -> hashes of its pieces; empty if the index is missing, invalid, or too long for `size`."""
         try:
             index = _INDEX.validate_json(self._read(store, self.digest))
         except FileNotFoundError, ValueError:
             return {}
-        pieces = [piece for one in index.values() for piece in one]
+        pieces = [piece for of_file in index.values() for piece in of_file]
         is_plain = all(map(_FILE_NAME.fullmatch, index)) and all(re.fullmatch(HASH, piece) for piece in pieces)
         return index if is_plain and len(pieces) <= self.size // PIECE_BYTES + len(index) else {}
 
@@ -106,19 +112,19 @@ class Bundle:
 
 def size_of(files: Mapping[str, Path | bytes]) -> int:
     """Return the bytes of a bundle of these files. Raises OSError."""
-    return sum(len(one) if isinstance(one, bytes) else one.stat().st_size for one in files.values())
+    return sum(len(content) if isinstance(content, bytes) else content.stat().st_size for content in files.values())
 
 
 def keep_only(store: Store, bundles: Collection[Bundle]) -> None:
     """Wish for these bundles, and delete all others from this member's store. Raises StoreError."""
-    kept = {one.digest for one in bundles}
+    kept = {bundle.digest for bundle in bundles}
     wished = {path.removeprefix(WISH) for path in store.files(WISH.partition("/")[0]) if path.startswith(WISH)}
     for digest in wished - kept:  # one that is being offered has no wish yet
         store.delete_folder(f"{TEXTS}/{digest}")
         store.delete([WISH + digest])
-    for one in bundles:
-        if one.digest not in wished:
-            one.wish(store)
+    for bundle in bundles:
+        if bundle.digest not in wished:
+            bundle.wish(store)
 
 
 def _pieces(content: Path | bytes) -> Iterator[bytes]:

@@ -1,4 +1,7 @@
-"""A claim is a lease: the run renews it while it lives, and another run may take the store when it has run out.
+"""Renews a run's claim of its store, and tells whether another run's claim has expired.
+
+A *claim* is a small file by which a run reserves a checkpoint folder; see `run_claims`. A lost machine cannot delete
+its claim, so the run renews it while it lives, and another run may take the store once it has expired.
 
 A run can lose its store while it lives, for example on a laptop that was suspended. Runs that begin later have a higher
 first timeline. So a run knows that its store was taken, and saves nothing more.
@@ -22,7 +25,7 @@ LEASE_S = 90.0
 """A claim that was not renewed for this long has run out. With less time, a run that cannot reach its store for a
 moment loses it; with more, a training run that continues on another machine after a failure waits for longer."""
 POLL_S = 2.0
-"""Time between two looks at the claim of another run."""
+"""Time between two polls of the claim of another run."""
 
 
 def is_owner(claims: Mapping[str, RunClaim], run: str, first_timeline: int) -> bool:
@@ -31,7 +34,7 @@ def is_owner(claims: Mapping[str, RunClaim], run: str, first_timeline: int) -> b
     Args:
         claims: all claims in the store, by run.
         run: its id.
-        first_timeline: that its participants began with.
+        first_timeline: the timeline that its participants began with.
     """
     own = claims.get(run)
     if own is None or own.first_timeline > first_timeline:
@@ -42,7 +45,8 @@ def is_owner(claims: Mapping[str, RunClaim], run: str, first_timeline: int) -> b
 def renew(store: Store, run: str, first_timeline: int, guest: str = "") -> bool:
     """Renew the claim of a run; return False if its store was taken by another one. Raises StoreError.
 
-    guest: name of the guest that does it. The claim then names no process, as the run has outlived its driver.
+    guest: the name of a guest who renews in the driver's place. The claim then names no process, as the run has
+    outlived its driver.
     """
     claims = read_claims(store)
     if not is_owner(claims, run, first_timeline):
@@ -76,8 +80,8 @@ def has_run_out(store: Store, claim: RunClaim, say: Callable[[str], None]) -> bo
     """Whether nobody renews a claim any more. Waits until it is certain, at most LEASE_S. Raises StoreError.
 
     Args:
-        store: that has the claim.
-        claim: of another run.
+        store: the store that has the claim.
+        claim: another run's claim.
         say: called with a sentence for the user before a wait.
     """
     age = _age(store, claim)
@@ -88,9 +92,9 @@ def has_run_out(store: Store, claim: RunClaim, say: Callable[[str], None]) -> bo
     deadline = time.monotonic() + left
     while time.monotonic() < deadline:
         time.sleep(POLL_S)
-        found = read_claims(store).get(claim.run)
-        if found != claim:
-            return found is None
+        current = read_claims(store).get(claim.run)
+        if current != claim:
+            return current is None
     return True
 
 
@@ -98,9 +102,9 @@ def _age(store: Store, claim: RunClaim) -> float | None:
     """Return the seconds since the claim was written, by the store's clock; None if the store does not tell."""
     clock = f"{FOLDER}/{claim.run}.clock"
     store.put(clock, b"")
-    here = store.info(clock)
-    there = store.info(claim.path)
+    clock_info = store.info(clock)
+    claim_info = store.info(claim.path)
     delete_if_allowed(store, clock)
-    if here is None or there is None or here.modified is None or there.modified is None:
+    if clock_info is None or claim_info is None or clock_info.modified is None or claim_info.modified is None:
         return None
-    return here.modified - there.modified
+    return clock_info.modified - claim_info.modified

@@ -65,6 +65,7 @@ class FileLock:
         return retrying(self.acquire)
 
     def _is_current(self, handle: int) -> bool:
+        """Whether the open file is still the one at the lock's path."""
         try:
             return os.path.samestat(os.fstat(handle), os.stat(self._path))
         except FileNotFoundError:

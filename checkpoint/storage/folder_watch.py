@@ -1,4 +1,7 @@
-"""Spares a process that waits for files from listing and reading them while nothing changes."""
+"""Spares a process that waits for files from listing and reading them while nothing changes.
+
+Such a process polls, and asks `FolderWatch.is_due` before each poll. That costs only one `stat` for each folder.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,13 @@ import time
 from collections.abc import Callable, Iterable
 
 BUSY_S = 30.0
-"""After a change, every look is due for this long. More files usually follow, and file systems round their times."""
+"""After a change, every poll is due for this long. More files usually follow, and file systems round their times."""
 REST_S = 16.0
-"""The longest time between two looks. A change that the folders' times do not show is noticed this late."""
+"""The longest time between two polls. A change that the folders' times do not show is noticed this late."""
 
 
 class FolderWatch:
-    """Tells from the modification times of some folders whether a look is due. The folders need not exist.
+    """Tells from the modification times of some folders whether a poll is due. The folders need not exist.
 
     Unlike the system's notifications, that also works on network disks, and on Windows' disks inside WSL.
     """
@@ -26,7 +29,7 @@ class FolderWatch:
         self._due_at = clock()
 
     def is_due(self) -> bool:
-        """Return whether the caller should look now."""
+        """Return whether the caller should list the folders now."""
         now = self._clock()
         modified = [_modified(folder) for folder in self._folders]
         if modified != self._modified:

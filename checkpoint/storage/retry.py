@@ -28,7 +28,7 @@ class RetryPolicy:
     jitter: float = 0.25
     """Each wait is longer or shorter by up to this share, so that all who failed together do not retry together."""
     bucket_attempts: int = 0
-    """If positive, the number of attempts in a bucket, whose service may be away or whose key is being replaced."""
+    """If positive, the number of attempts in a bucket, whose service may be down or whose key is being replaced."""
 
     def for_bucket(self) -> RetryPolicy:
         """Return the policy for an object store."""
@@ -37,7 +37,8 @@ class RetryPolicy:
     def call(self, operation: Callable[[], Answer], is_passing: Callable[[BaseException], bool]) -> Answer:
         """Return the result of an operation, which is repeated after each error for which `is_passing` holds.
 
-        Raises any other error at once, and a passing one after the last attempt.
+        `is_passing` says whether an error is transient. Raises any other error at once, and a transient one after the
+        last attempt.
         """
         backoff = wait_exponential(multiplier=self.initial_wait_s, max=self.max_wait_s)
         retrying = Retrying(
@@ -51,5 +52,5 @@ class RetryPolicy:
 
 
 PATIENT = RetryPolicy(max_attempts=12, bucket_attempts=65)
-"""The policy for writing checkpoints. Half a minute without a disk costs none, nor do five minutes without a bucket or
-without a valid key for it. Training goes on meanwhile."""
+"""The policy for writing checkpoints. No checkpoint is lost by half a minute without a disk, or by five minutes without
+a bucket or a valid key for it. Training goes on meanwhile."""

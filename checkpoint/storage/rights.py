@@ -14,12 +14,13 @@ from checkpoint.storage.run_claims import check_writable, delete_if_allowed
 from checkpoint.storage.store import Store
 
 PREFIX = ".probe-"
-"""These files lie beside the checkpoints, because a policy may have other rules for the folder of the claims."""
+"""The prefix of the probe files. They lie beside the checkpoints, because a policy may have other rules for the folder
+of the claims."""
 
 
 @dataclass(frozen=True)
 class Rights:
-    """What a machine that can save sealed checkpoints may do to existing files."""
+    """What a machine that can save sealed (encrypted) checkpoints may do to existing files."""
 
     overwrites: bool
     deletes: bool

@@ -1,7 +1,8 @@
 """Small files in a store that name the runs which write to it, so that two training runs never mix in one folder.
 
-A run writes its claim before it trains, renews it (`claim_lease`), and deletes it at its end. If two runs start at the
-same moment, each writes its claim before it lists those of others, so at least one of them sees the other.
+Such a file is a *claim*. A run writes its claim before it trains, renews it (`claim_lease`), and deletes it at its end.
+If two runs start at the same moment, each writes its claim before it lists those of others, so at least one of them
+sees the other.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from checkpoint.storage.written_paths import UnusableFolderError
 FOLDER = "runs"
 MAX_BYTES = 4096
 PROBE_BYTES = 1 << 16
-"""A full disk refuses this many."""
+"""The size of the file that `check_writable` writes: enough for a full disk to refuse it."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +55,7 @@ class RunClaim:
 
 
 def process_table() -> str:
-    """Return a name of the process ids that are valid here: those of this container, since the machine has started."""
+    """Return an id of this container and this boot. Process ids can be compared only where it is equal."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         namespace = os.readlink("/proc/self/ns/pid")
@@ -105,7 +106,7 @@ def write_claim(store: Store, claim: RunClaim) -> None:
 
 def read_claims(store: Store) -> dict[str, RunClaim]:
     """Return the claims in a store by run. Raises StoreError."""
-    found = {}
+    claims = {}
     for path in store.files(FOLDER):
         if not path.endswith(".json"):  # probes stay if their writers may not delete
             continue
@@ -114,8 +115,8 @@ def read_claims(store: Store) -> dict[str, RunClaim]:
         except FileNotFoundError, MalformedError, UnusableFolderError:  # deleted meanwhile, or not a claim
             continue
         if claim.path == path:
-            found[claim.run] = claim
-    return found
+            claims[claim.run] = claim
+    return claims
 
 
 def _parse(data: bytes) -> RunClaim:

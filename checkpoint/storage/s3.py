@@ -1,4 +1,8 @@
-"""What S3 needs beyond a URL: the place of the service, and options for services other than Amazon's."""
+"""What S3 needs beyond a URL: the place of the service, and options for services other than Amazon's.
+
+An `s3://` URL does not say which provider has the bucket. `S3Service` reads the endpoint and region from this machine's
+configuration, and lets another machine of the run adopt them. It never contains credentials.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,10 @@ class S3Service:
     def adopt(self) -> None:
         """Let this process and its children use the service, unless this machine has named an endpoint itself."""
         named = self.shareable()
-        if named == S3Service() or (own := S3Service.configured()).endpoint not in ("", named.endpoint):
+        if named == S3Service():
+            return
+        own = S3Service.configured()
+        if own.endpoint not in ("", named.endpoint):
             return
         if named.endpoint:
             os.environ.setdefault("AWS_ENDPOINT_URL_S3", named.endpoint)

@@ -1,4 +1,7 @@
-"""Lets a process that runs for months use a renewed S3 key. botocore reads its files once for each client."""
+"""Lets a process that runs for months use a renewed S3 key. botocore reads its files once for each client.
+
+So `Store` calls `renew_key` before each request, which makes a new client if the credential files have changed.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +47,9 @@ def error_code(error: BaseException) -> str:
 
 
 def _version(path: str) -> tuple[int, ...]:
+    """Return values that change when a file is rewritten or replaced; empty if it cannot be found."""
     try:
-        found = os.stat(os.path.expanduser(path))
+        status = os.stat(os.path.expanduser(path))
     except OSError:
         return ()
-    return found.st_ino, found.st_mtime_ns, found.st_size
+    return status.st_ino, status.st_mtime_ns, status.st_size

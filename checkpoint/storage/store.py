@@ -1,5 +1,7 @@
 """Files at a URL through fsspec: atomic writes, range reads, listings, deletions.
 
+A `Store` is the folder or bucket that has a run's checkpoints, and hides which of the two it is. Its methods block.
+
 A reader finds the old file or the new one, never a partial one: on a local disk, a file is written under a temporary
 name, synced and renamed; object stores write atomically. Failed operations are retried, as all of them are idempotent.
 """
@@ -33,8 +35,8 @@ BUCKETS = {"s3", "gs", "abfs"}
 """The protocols of object stores."""
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 _NO_CONDITIONS = "tessera_has_no_conditional_writes"
-"""The attribute that marks a file system whose service has refused one. fsspec gives the same object to the next store
-there."""
+"""The attribute that marks a file system whose service has refused a conditional write. fsspec caches file systems, so
+the next store at that service finds the mark."""
 
 
 @dataclass(frozen=True)
@@ -158,8 +160,8 @@ class Store:
 
         def ask() -> dict[str, int]:
             self._fs.invalidate_cache()
-            entries = [one for one in self._fs.ls(self._root, detail=True) if one["name"] != f"{self._root}/"]
-            return {one["name"].rstrip("/").rpartition("/")[2]: int(one["size"] or 0) for one in entries}
+            entries = [entry for entry in self._fs.ls(self._root, detail=True) if entry["name"] != f"{self._root}/"]
+            return {entry["name"].rstrip("/").rpartition("/")[2]: int(entry["size"] or 0) for entry in entries}
 
         try:
             return self._repeat("listing the folder", ask)
@@ -203,8 +205,8 @@ class Store:
 
         def ask() -> dict[str, FileInfo]:
             self._fs.invalidate_cache()
-            found: dict[str, Any] = self._fs.find(full, detail=True)
-            return {folder + _tail(name, full): _file_info(entry) for name, entry in found.items()}
+            entries: dict[str, Any] = self._fs.find(full, detail=True)
+            return {folder + _tail(name, full): _file_info(entry) for name, entry in entries.items()}
 
         try:
             return self._repeat(f"listing {folder}", ask)
@@ -223,6 +225,7 @@ class Store:
     def delete(self, paths: Iterable[str]) -> None:
         """Delete files that may not exist any more. Raises StoreError."""
         left = sorted(paths)
+        # fsspec's `rm` would expand the characters `*?[` as a pattern.
         if not self._local and len(left) > 1 and not any(mark in self._root + "".join(left) for mark in "*?["):
             with contextlib.suppress(Exception):  # all files in one request; if it fails, one by one below
                 self._fs.rm([self._full(path) for path in left])
@@ -264,11 +267,14 @@ class Store:
             self._fs.pipe_file(self._full(path), bytes(data), **options)
 
     def _create_object(self, path: str, data: bytes | bytearray | memoryview) -> None:
+        """Write an object unless it exists: by a conditional write, or else by checking first."""
         if not getattr(self._fs, _NO_CONDITIONS, False):
             try:
                 self._put_object(path, data, mode="create")
                 return
             except (OSError, NotImplementedError) as error:
+                # ENOSYS and NotImplementedError mean that there are no conditional writes. Any other error is harmless
+                # if the file exists.
                 if isinstance(error, OSError) and error.errno != errno.ENOSYS:
                     with contextlib.suppress(StoreError):  # only the error of the write names the cause
                         if Store(self._fs, self._root, RetryPolicy(max_attempts=1)).exists(path):
@@ -279,6 +285,7 @@ class Store:
             self._put_object(path, data)
 
     def _put_local(self, path: str, data: bytes | bytearray | memoryview, *, replaces: bool = True) -> None:
+        """Write and sync a temporary file, then rename it. Without `replaces`, an existing file stays."""
         full = self._full(path)
         folder, name = posixpath.split(full)
         temporary = f"{folder}/{TEMPORARY_PREFIX}{uuid.uuid4().hex[:8]}-{name}"
@@ -327,7 +334,7 @@ class Store:
         """Whether another attempt may succeed."""
         if not isinstance(error, Exception) or isinstance(error, NOT_FOUND):
             return False
-        if self._retry.bucket_attempts and is_refused_key(error):  # somebody may be replacing it
+        if self._retry.bucket_attempts and is_refused_key(error):  # somebody may be replacing the S3 key
             return True
         return not isinstance(error, PERMANENT_ERRORS) and getattr(error, "errno", None) not in DISK_FULL
 

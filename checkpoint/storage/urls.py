@@ -1,4 +1,8 @@
-"""Tells URLs from paths of this machine."""
+"""Tells URLs from paths of this machine, and opens both with fsspec.
+
+Settings name a folder by a path or by any URL of fsspec, also a chained one such as `simplecache::s3://...`.
+`open_place` returns the file system for either, and `canonical_url` lets callers compare two spellings.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,8 @@ def _proxy_options(text: str) -> dict[str, Any]:
     """
     from urllib.request import getproxies
 
-    scheme = text.partition("://")[0] if "::" not in text.partition("/")[0] else text.split("::")[1].partition(":")[0]
+    is_chained = "::" in text.partition("/")[0]  # such as simplecache::https://host/file
+    scheme = text.split("::")[1].partition(":")[0] if is_chained else text.partition("://")[0]
     if scheme not in ("http", "https") or not getproxies().keys() & {"http", "https"}:
         return {}
     options = {"client_kwargs": {"trust_env": True}}

@@ -1,4 +1,8 @@
-"""Folders of this user, and names that become part of a path."""
+"""Folders of this user, and names that become part of a path.
+
+Names of runs and participants become names of folders, so `checked_name` keeps them from leading elsewhere.
+`user_folder` finds Tessera's own folders, such as the state directory, by the XDG convention.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ def checked_name(name: str, what: str, *, is_person: bool = False) -> str:
     """Return `name`, which becomes one part of a path and cannot lead out of its folder.
 
     Args:
-        name: of a run or participant.
+        name: the name of a run or participant.
         what: how the user knows it, for the message.
         is_person: whether it may have letters of any script, as the name of a participant may.
 
@@ -51,7 +55,9 @@ def absolute_path(text: str, what: str) -> Path:
 
 
 def user_folder(variable: str, default: str) -> Path:
-    """Return Tessera's folder in the one that an XDG variable names, closed to other accounts. It has private text.
+    """Return Tessera's folder in the one that an XDG variable names.
+
+    It is closed to other accounts, because it contains private text.
 
     Args:
         variable: such as XDG_STATE_HOME. As its specification demands, a relative path in it is ignored.
@@ -69,7 +75,8 @@ def user_folder(variable: str, default: str) -> Path:
 
 
 def _closed(folder: Path) -> Path:
-    with contextlib.suppress(OSError):  # whoever writes there says what is wrong
+    """Create a folder if necessary, restrict it to this user, and return it."""
+    with contextlib.suppress(OSError):  # the first write into the folder reports the problem
         folder.mkdir(0o700, parents=True, exist_ok=True)
         if folder.stat().st_mode & 0o077:
             folder.chmod(0o700)

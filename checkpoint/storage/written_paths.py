@@ -1,4 +1,8 @@
-"""Paths as people write them, with variables or for Windows. Taken literally, they would name new folders."""
+"""Paths as people write them, with variables or for Windows. Taken literally, they would name new folders.
+
+`meant_path` is applied to the paths in settings. It expands variables and `file:` URLs. For a likely mistake, such as a
+mistyped URL or a Windows path, it raises an error that says what to write instead.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class UnusableFolderError(ValueError):
 def meant_path(text: str, what: str) -> str:
     """Return a path or URL with its variables replaced, and the path of a `file:` URL.
 
-    One that exists as it is written stays.
+    A path that exists exactly as written stays unchanged.
 
     Args:
         text: the path.
@@ -77,6 +81,7 @@ def _existing_depth(path: str) -> int:
 
 
 def _with_variables(text: str, what: str) -> str:
+    """Return a path with its variables expanded. Raises UnusableFolderError for unset ones and for Windows paths."""
     if text.startswith(("http://", "https://")) or _exists(text):
         return text
     is_local = "://" not in text or text.startswith("file:")
@@ -97,12 +102,14 @@ def _with_variables(text: str, what: str) -> str:
 
 
 def _check_slips(text: str, what: str) -> None:
+    """Raise UnusableFolderError for quotation marks around a path, or a mistyped URL, unless the path exists."""
     if os.path.lexists(os.path.expanduser(text)):
         return
-    if (bare := text.strip().strip(_QUOTES)) != text.strip() and not os.path.lexists(
-        text.partition("/")[0] * (text[0] in _QUOTES)
-    ):
-        raise UnusableFolderError(f"{what}={_shown(text)} has quotation marks in its value. Write {_shown(bare)}.")
+    bare = text.strip().strip(_QUOTES)
+    if bare != text.strip():
+        is_folder_name = text[0] in _QUOTES and os.path.lexists(text.partition("/")[0])
+        if not is_folder_name:  # the name of an existing folder may begin with a quotation mark
+            raise UnusableFolderError(f"{what}={_shown(text)} has quotation marks in its value. Write {_shown(bare)}.")
     if file := re.fullmatch(r"file(?::/|//+|;/+)(?![/]|[A-Za-z]:)(.*)", text):
         raise UnusableFolderError(f"{what}={_shown(text)} looks like a mistyped URL. Write /{_shown(file[1])}.")
     if (url := _NEARLY_URL.fullmatch(text)) and text != (meant := f"{url[1].lower()}://{url[2]}"):
@@ -111,8 +118,8 @@ def _check_slips(text: str, what: str) -> None:
 
 def _exists(text: str) -> bool:
     """Whether the part of a path that looks like a variable or like Windows is a name on this machine."""
-    odd = [found.end() for found in re.finditer(r"[^/]*[$%\\:][^/]*", text)]
-    return not odd or os.path.lexists(os.path.expanduser(text[: odd[-1]]))
+    ends = [match.end() for match in re.finditer(r"[^/]*[$%\\:][^/]*", text)]
+    return not ends or os.path.lexists(os.path.expanduser(text[: ends[-1]]))
 
 
 def _shown(text: str) -> str:
