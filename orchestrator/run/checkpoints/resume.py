@@ -5,12 +5,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
-from actors.interface.spec import STATES
-from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
-from actors.participant.storage.stable_storage import ACCEPTOR, AWAY, has_begun
+from actors.participant.storage.stable_storage import has_begun
 from actors.run_events.base import RunEvent
 from actors.run_events.resuming import (
     CheckpointSkipped,
@@ -26,7 +23,6 @@ from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import OPEN, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
-from checkpoint.states.snapshot_folder import SnapshotFolder
 from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
@@ -61,11 +57,11 @@ from orchestrator.run.checkpoints.carried_over import (
     with_trained_length,
 )
 from orchestrator.run.checkpoints.earlier_checkpoints import with_earlier_checkpoints
+from orchestrator.run.checkpoints.going_back import follows_choice, given_up
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
-from orchestrator.run.checkpoints.store_choice import follows_choice, given_up
+from orchestrator.run.checkpoints.stored_steps import stored_steps
 from orchestrator.run.ending.errors import AlreadyFinishedError
-from orchestrator.run.participants.other_sites import tickets_of
 from sharding.columns import columns_of
 from sharding.plan.steering import LAST_STEP, MIX, described
 
@@ -146,7 +142,7 @@ def _run_to_rejoin(
 def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callable[[RunEvent], None]) -> bool:
     """Whether the founders here can continue a dead run beyond its checkpoint. If not, report the lost steps."""
     settings = config.checkpoint
-    stored = _stored_steps(config, claim)
+    stored = stored_steps(config, claim)
     manifest, _ = chosen_checkpoint(config, frozenset())
     if stored.commit <= manifest.id.commit or settings.resume_commit is not None:
         return False
@@ -355,54 +351,3 @@ def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> Check
         unused = max(unused, claim.first_timeline + 1)
     above_resumed = settings.resumed.timeline + 1 if settings.resumed else 0
     return dataclasses.replace(settings, first_timeline=max(unused, above_resumed, settings.first_timeline))
-
-
-# What the founders of an invited run have on their disks after all of them have failed or gone away.
-
-
-@dataclass(frozen=True)
-class _StoredSteps:
-    """How far a run has come, by the files at this site."""
-
-    commit: int = 0
-    """The newest commit that a founder has voted for; 0 if none has, or if the run has finished."""
-    is_whole: bool = False
-    """Whether this site has the votes of all founders, and every stage of that commit. Or it has gone away with its own
-    newest commit, so that the other sites have kept theirs."""
-
-
-def _stored_steps(config: RunConfig, claim: RunClaim) -> _StoredSteps:
-    """Return what this site has of the start that has written a claim."""
-    site = config.site
-    decisions = []
-    stored: set[tuple[int, int]] = set()  # stages and their commits
-    has_all_votes = True
-    has_gone_away = True
-    try:
-        for member in tickets_of(config).checked_roster().members:
-            folder = site.folder / member.name
-            is_here = not site.names or member.name in site.names
-            has_voted = is_here and has_begun(folder, claim.first_timeline)
-            vote = AcceptorFile(folder / ACCEPTOR, config.run_id).read() if has_voted else None
-            if vote is None:
-                has_all_votes = False
-                if is_here:
-                    has_gone_away = False
-                continue
-            decisions.append(vote.decision)
-            if vote.accepted is not None:  # it may have been decided
-                decisions.append(vote.accepted.decision)
-            for stage in range(config.layout.stages):
-                places = SnapshotFolder(folder / STATES, stage).saved()
-                stored |= {(stage, commit) for timeline, commit in places if timeline >= claim.first_timeline}
-            # The file is written with each vote, so its decision may be older than the newest commit.
-            has_saved = any(stage == member.stage and commit >= vote.decision.step for stage, commit in stored)
-            if not (has_saved and (folder / AWAY).exists()):
-                has_gone_away = False
-    except AcceptorFileError, OSError, ValueError:  # the launch says what is wrong with these files
-        return _StoredSteps()
-    if not decisions or any(decision.finished for decision in decisions):
-        return _StoredSteps()
-    commit = max(decisions, key=lambda decision: decision.slot).step
-    has_all_stages = all((stage, commit) in stored for stage in range(config.layout.stages))
-    return _StoredSteps(commit, has_gone_away or (has_all_votes and has_all_stages))

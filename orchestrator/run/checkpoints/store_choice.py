@@ -6,15 +6,12 @@ import contextlib
 import dataclasses
 import itertools
 import re
-import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from actors.run_events.resuming import StepsGivenUp
-from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids, newest_good
-from checkpoint.config import CheckpointConfig
-from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.catalog import CheckpointState, catalog, newest_good
+from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.store import Store
@@ -25,9 +22,9 @@ from orchestrator.artifacts.saved.saved_settings import saved_settings
 from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.migrations.earlier_starts import has_skipped_as
 from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.carried_over import saved_run
+from orchestrator.run.checkpoints.going_back import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
 from orchestrator.run.local.batch_job import is_requeued
@@ -62,7 +59,7 @@ def with_store(
     this training is under way already.
     """
     # A config from a checkpoint has these of its own launch.
-    config = _with(config, copies="", is_own_folder=False, applied_choice=_choice_of(config.checkpoint))
+    config = _with(config, copies="", is_own_folder=False, applied_choice=choice_of(config.checkpoint))
     config = with_one_spelling(config)
     if config.site.trains and config.site.chooses_start:
         remember_places(config)
@@ -184,7 +181,7 @@ def _other_trainings(models: Path, config: RunConfig) -> list[str]:
 
 def _about_other_training(manifest: Manifest, url: str, config: RunConfig) -> str:
     changed = ", ".join(differences(manifest, config)[:MAX_NAMED]) or "other settings"
-    settings = {"url": url, "resume": url} | _without_choice(config.checkpoint)
+    settings = {"url": url, "resume": url} | without_choice(config.checkpoint)
     return (
         f"This run begins in a new folder, although {url} has an unfinished training at step {manifest.id.commit}, "
         f"with {changed}. To continue that one instead, add {arguments(settings)}"
@@ -270,71 +267,3 @@ def is_last_checkpoint(manifest: Manifest, steps: int) -> bool:
     steered = History.from_text(str(manifest.data_position.get(CHANGES, ""))).values
     updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
     return manifest.ends_early or updates >= int(steered.get(LAST_STEP, steps))
-
-
-# A command that goes back or skips: what it gives up, how to keep that, and whether it has done so before.
-
-
-def given_up(config: RunConfig, asked: CheckpointConfig) -> list[StepsGivenUp]:
-    """Return a warning for the newest and for the furthest checkpoint in the run's store that the run leaves behind.
-
-    Args:
-        config: with the exact checkpoint to resume from, and the first timeline.
-        asked: the settings as the user has given them.
-    """
-    settings = config.checkpoint
-    resumed = settings.resumed
-    if resumed is None or not settings.url or not config.site.trains:
-        return []
-    if asked.resume == asked.url and asked.resume_commit is None:  # newer ones are reported as unusable
-        return []
-    try:
-        store = Store.open(settings.url)
-        # A site that rejoins finds checkpoints of the run's own timelines, and loses none of them.
-        ids = [id for id in checkpoint_ids(store) if id > resumed and id.timeline < settings.first_timeline]
-        later = [one.id for one in catalog(store, ids=ids) if one.state is CheckpointState.GOOD]
-    except StoreError:  # claiming the store says what is wrong with it
-        return []
-    if not later:
-        return []
-    warnings = []
-    for id in dict.fromkeys([later[0], max(later, key=lambda id: id.commit)]):
-        steps = f"steps {resumed.commit + 1} to {id.commit}"
-        if id.commit <= resumed.commit:
-            steps = f"the steps up to {id.commit} of timeline {id.timeline}"
-        # Naming the checkpoint also works after this run has saved one, which counts as newer.
-        keeping = {"resume": settings.url, "resume_timeline": id.timeline, "resume_commit": id.commit}
-        keep = arguments(_without_choice(asked) | keeping)
-        warnings.append(StepsGivenUp(resumed.commit, id.folder, steps, keep))
-    return warnings
-
-
-def _choice_of(settings: CheckpointConfig) -> str:
-    """Return how a command goes back or skips; empty if it does neither."""
-    return arguments({name: getattr(settings, name) for name in _without_choice(settings)})
-
-
-def follows_choice(manifest: Manifest, config: RunConfig) -> bool:
-    """Whether an earlier start of this command has written a checkpoint, after it has gone back or skipped."""
-    settings = config.checkpoint
-    saved = saved_settings(manifest).get("checkpoint", {})
-    choice = saved.get("applied_choice")
-    is_same = choice == settings.applied_choice if choice else has_skipped_as(saved, settings)
-    return is_same and settings.resume == settings.url and is_same_training(manifest, config, but=("train.steps",))
-
-
-def _without_choice(settings: CheckpointConfig) -> dict[str, object]:
-    """Return the values that take back a command's choice of a checkpoint, and its skipping of samples."""
-    values: dict[str, object] = {}
-    if settings.resume_timeline is not None:
-        values["resume_timeline"] = "null"
-    if settings.resume_commit is not None:
-        values["resume_commit"] = "null"
-    if settings.skip_steps:
-        values["skip_steps"] = 0
-    return values
-
-
-def arguments(values: Mapping[str, object]) -> str:
-    """Return settings of the section `checkpoint` as a user would type them into a shell."""
-    return shlex.join(f"checkpoint.{key}={value}" for key, value in values.items())
