@@ -113,19 +113,6 @@ class DataFound(RunEvent):
         return " ".join(self.lines)
 
 
-@event("round")
-class RoundGiven(RunEvent):
-    """A live source has given the rows of the next steps."""
-
-    commit: int
-    steps: int
-    rows: int
-    seconds: float
-    weights_s: float
-    """The part of `seconds` in which the driver has fetched the weights."""
-    template = "after step {commit}, the source has given {rows:,} rows for {steps:,} steps in {seconds:.2f} s"
-
-
 @event("source_ended", Severity.INFO)
 class SourceEnded(RunEvent):
     """A live source has no further round, which finishes the run."""

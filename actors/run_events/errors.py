@@ -41,15 +41,6 @@ class WorkerRaised(Traced, RunEvent):
     template = "{name} has had an error: {exception}"
 
 
-@event("error", Severity.ERROR)
-class SourceFailed(Traced, RunEvent):
-    """A live source has raised an exception, given a wrong row, or taken too long."""
-
-    exception: str
-    """The sentence with which the run fails."""
-    template = "{exception}"
-
-
 @event("stacks", Severity.WARNING)
 class StacksRecorded(Traced, RunEvent):
     """Shards do not answer, and have written down what each of their threads does."""

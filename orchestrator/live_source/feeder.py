@@ -17,9 +17,9 @@ import numpy.typing as npt
 from actors.live_source.live_rows import StepRows
 from actors.live_source.requests import STEPS_AHEAD, GiveRows, RowsRequest, RowsStatus, StatusRequest, WeightsRequest
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import RoundGiven, SourceEnded
-from actors.run_events.errors import SourceFailed
+from actors.run_events.driver import SourceEnded
 from orchestrator.config.run_config import RunConfig
+from orchestrator.live_source.events import RoundGiven, SourceFailed
 from orchestrator.live_source.rounds import Rounds
 from orchestrator.run.ending.errors import SourceError
 
