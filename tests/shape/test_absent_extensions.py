@@ -20,8 +20,10 @@ from orchestrator.data.formats.formats import read_file
 from orchestrator.run.features.extension import check_extensions
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.report import ReportOpener
+from orchestrator.telemetry.optional_trackers import check_trackers
 from orchestrator.telemetry.records.run_records import LEDGER, records_class
 from sharding.extensions import MissingExtensionError
+from tessera.runs import check_command
 from tests.actors.transport.helpers import chat, close, pair
 from tests.checkpoint.support.small_checkpoint import assert_restores, save
 from tests.shape.extensions import is_within
@@ -94,6 +96,25 @@ def test_a_file_whose_reader_is_absent_is_not_learned_as_text(name, content, no_
     no_extensions()
     with pytest.raises(MissingExtensionError, match=f"{name}.* needs an extension"):
         list(read_file(io.BytesIO(content), "text", name))
+
+
+@pytest.mark.parametrize("setting", ["telemetry.tensorboard", "telemetry.mlflow"])
+def test_an_optional_tracker_is_refused_and_wandb_is_not(setting, tmp_path, no_extensions):
+    plain = load(None, ["telemetry.wandb=offline"])
+    tracked = load(None, [f"{setting}={tmp_path}"])
+    no_extensions()
+    check_trackers(plain.telemetry)
+    with pytest.raises(MissingExtensionError, match=f"{setting} needs an extension"):
+        check_trackers(tracked.telemetry)
+
+
+def test_a_slurm_job_is_refused_and_a_ray_job_is_not(no_extensions):
+    on_ray = load(None, ["ray.address=auto"])
+    on_slurm = load(None, ["ray.address=slurm"])
+    no_extensions()
+    check_command("train", on_ray)
+    with pytest.raises(MissingExtensionError, match=r"ray\.address=slurm needs an extension"):
+        check_command("train", on_slurm)
 
 
 def test_a_run_with_trustees_is_refused_and_a_plain_one_is_not(tmp_path, no_extensions):
