@@ -1,4 +1,9 @@
-"""What an acceptor must remember when its process restarts. It is on disk before any answer is sent."""
+"""The part of a Paxos acceptor's state that must survive a restart of its process.
+
+An acceptor that forgot a promise or a vote could vote for two decisions in one slot. So this state is written to disk
+before any answer is sent, and `PaxosInstance.restore` continues from it. All processes of a participant that have
+inherited the same state form one *generation*.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +39,14 @@ class AcceptorState:
     accepted: Proposal | None
     """The accepted proposal with the highest ballot."""
     decision: Decision
-    """The newest one that is known."""
+    """The newest decision that is known."""
     removed: tuple[str, ...] = ()
     """Voters that the run's owner has removed."""
     endorsed: tuple[int, bytes] = (-1, b"")
     """Ballot and digest of the proposal that was endorsed last."""
     removals: tuple[RemoveVoters, ...] = ()
-    """The owner's messages that say so."""
+    """The owner's signed messages that have removed the voters in `removed`."""
     proof: Proof = field(default_factory=Proof)
     """The proof of the decision."""
     view_changes: tuple[ProvenDecision, ...] = ()
-    """The last ones before it, for participants that missed them."""
+    """The last changes of view before `decision`, for participants that missed them."""

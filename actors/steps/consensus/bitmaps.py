@@ -30,7 +30,7 @@ def from_marks(bitmap: bytes) -> bytes:
 
 
 def is_below(bitmap: bytes, end: int) -> bool:
-    """Whether all indices are below `end`, and no byte is to spare."""
+    """Whether all indices are below `end`, and the bitmap is no longer than `end` bits need."""
     return len(bitmap) <= (end + 7) // 8 and int.from_bytes(bitmap, "little").bit_length() <= end
 
 

@@ -1,4 +1,10 @@
-"""What a decided step did: the one source for the report, the metrics, `status` and the progress display."""
+"""The record of what a committed step did: its loss, tokens, traffic, and where each participant's time went.
+
+The leader builds a `CommitRecord` from the members' reports, and proposes it as part of the decision. It is the only
+source for the report, the metrics, `status` and the progress display. A *flowing* round is an open run's round of local
+steps, in which a lost microbatch is dropped instead of repeated. `ADDED` marks fields that a later release has added
+(see `schema.py`).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from sharding.plan.named_sums import Metrics
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
-"""The most slices of a timeline."""
+"""The most time slices of a `StepTimeline`."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +35,7 @@ class Traffic:
     control: int = 0
     """All other bytes: plans, reports, decisions, pings."""
     direct: int = 0
-    """Those of `boundary` and `averaging` that have taken direct links, and so no MeshActor."""
+    """The bytes of `boundary` and `averaging` that have taken direct links, and so bypassed the MeshActor."""
 
 
 class DeviceState(StrEnum):
@@ -92,7 +98,7 @@ class StepProfile:
     uplink: float = 0.0
     """Time that the emulated uplink needed for the bytes sent; 0 if it is not emulated or not limited."""
     downlink: float = 0.0
-    """The same for the bytes received."""
+    """Time that the emulated downlink needed for the bytes received; 0 as for `uplink`."""
     arriving: dict[str, float] = field(default_factory=dict)
     """Name of a sender -> time in which a tensor from it had arrived in part; only the few longest."""
     flops: float = 0.0
@@ -110,7 +116,7 @@ class StepProfile:
     sending: float = field(default=0.0, metadata=ADDED)
     """The time in which tensors were on their way from this participant. Only flowing rounds have it."""
     receiving: float = field(default=0.0, metadata=ADDED)
-    """The same for tensors on their way to it."""
+    """The time in which tensors were on their way to this participant. Only flowing rounds have it."""
 
     def without_directions(self) -> StepProfile:
         """Return this profile without the figures of each direction, which only flowing rounds use."""
@@ -272,13 +278,13 @@ class CommitRecord:
     standing_by: tuple[tuple[str, float], ...] = field(default=(), metadata=ADDED)
     """Some contributors that get no work because of their links, each with the bytes/s of its slower direction."""
     thin_downlinks: tuple[str, ...] = field(default=(), metadata=ADDED)
-    """Those of them whose slower direction is the downlink."""
+    """The contributors in `standing_by` whose slower direction is the downlink."""
     faults: tuple[FaultEntry, ...] = field(default=(), metadata=ADDED)
     """The contributors with recent faults, the gravest first. Of a round's single steps, the last one has them."""
     metrics: Metrics = field(default=(), metadata=ADDED)
     """Auxiliary losses, reported values and the loads of experts. All steps of a round have the round's means."""
     direct_bytes: int = field(default=0, metadata=ADDED)
-    """Those of `boundary_bytes` and `averaging_bytes` that have taken direct links, and so no MeshActor."""
+    """The bytes of `boundary_bytes` and `averaging_bytes` that have taken direct links, bypassing the MeshActor."""
 
     @property
     def flows(self) -> bool:
@@ -311,6 +317,7 @@ class CommitRecord:
                 counted[index // local.microbatches][name].append(index % local.microbatches)
 
         def part(total: int, place: int) -> int:
+            """Return one step's share of a total. The integer shares of all steps add up to the total exactly."""
             return total * (place + 1) // length - total * place // length
 
         return [
@@ -343,14 +350,14 @@ class CommitRecord:
         ]
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain nested dictionaries and lists, for JSON."""
-        found = {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
+        """Return plain nested dictionaries and lists, for JSON. Some optional fields are left out while unset."""
+        values = {name: value for name, value in asdict(self).items() if getattr(self, name) not in (NO_TALLY, ())}
         if not self.dropped_tokens:
-            del found["dropped_tokens"]
+            del values["dropped_tokens"]
         if not self.direct_bytes:
-            del found["direct_bytes"]
+            del values["direct_bytes"]
         if not self.codec_learned:
-            del found["codec_learned"]
+            del values["codec_learned"]
         if self.max_attention_logit is None:
-            del found["max_attention_logit"]
-        return found
+            del values["max_attention_logit"]
+        return values

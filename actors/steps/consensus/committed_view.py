@@ -1,5 +1,8 @@
-"""The committed view: the members of the next slot, and those that vote. Only a decision of the view before it
-changes it.
+"""The committed view: the members of the next slot, and which of them vote.
+
+Every decision names the view that decides the following slot, so only a decision of one view can lead to the next.
+Paxos asks the view who may vote, how large a quorum is, and who owns a ballot and so may lead. A *generation* numbers a
+participant's acceptor state: a participant that has lost that state counts as a new voter.
 """
 
 from __future__ import annotations
@@ -14,8 +17,8 @@ from operator import attrgetter
 from actors.steps.consensus.digests import canonical, canonical_tuple, digest_of
 from actors.steps.consensus.schema import ADDED
 
-# Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
-# slots, a slow leader costs more steps in a row.
+# Among more than `MANY_MEMBERS`, a leader stays for `LONG_TURN` slots, because it has to connect to all members first.
+# With a longer turn, a slow leader would cost more steps in a row.
 MANY_MEMBERS = 32
 LONG_TURN = 16
 
@@ -70,13 +73,13 @@ class CommittedView:
     leader: str = ""
     """The voter that owns ballot 0; empty if the voters take turns."""
     groups: Callable[[], Mapping[str, str]] = field(default=dict, compare=False, repr=False)
-    """Returns peer id -> its group, unless it is alone. Only a removal needs that."""
+    """Returns peer id -> group, for the peers that are in one. Only the choice of substitutes needs it."""
     contributors: Callable[[], frozenset[str]] = field(default=frozenset, compare=False, repr=False)
-    """Returns those that never vote, not even as substitutes."""
+    """Returns an open run's contributors, which never vote, not even as substitutes."""
 
     @staticmethod
     def first(voters: Iterable[Voter]) -> CommittedView:
-        """View 0. Raises ValueError when two members share an identity or a name."""
+        """Return view 0. Raises ValueError when two members share an identity or a name."""
         members = tuple(sorted(voters))
         for attribute in ("peer_id", "name"):
             values = Counter(getattr(member, attribute) for member in members)
@@ -87,7 +90,7 @@ class CommittedView:
 
     @cached_property
     def digest(self) -> bytes:
-        """Stands for number, members and committee in signatures."""
+        """The hash of number, members and committee, which represents the view in signatures."""
         parts = [canonical(self.number), canonical_tuple(self._canonical)]
         return digest_of(canonical_tuple([*parts, canonical(self.committee)] if self.committee else parts))
 
@@ -96,7 +99,10 @@ class CommittedView:
         return [member.canonical for member in self.members]
 
     def follow(self, before: CommittedView, gone: Sequence[Voter], come: Sequence[Voter]) -> None:
-        """Get what is computed from all members by changing that of an earlier view, which differs by these."""
+        """Fill this view's cached lookup tables by editing those of an earlier view, instead of rebuilding them.
+
+        `gone` and `come` are the members that have left and joined since `before`.
+        """
         by_id = before._by_id.copy()
         by_stage = before._by_stage.copy()
         listed = before._canonical.copy()
@@ -119,25 +125,27 @@ class CommittedView:
         if not self.committee:
             return self.members
         seated = [self._by_id[peer] for peer in self.committee if peer in self._by_id]
-        left = sum(voter.peer_id not in self.removed for voter in seated)
+        remaining = sum(voter.peer_id not in self.removed for voter in seated)
         needed = 3 * self.liars + 1
-        if not self.removed or left >= needed:
+        if not self.removed or remaining >= needed:
             return tuple(seated)
-        return tuple(sorted(seated + self._substitutes()[: max(needed, FEWEST_VOTERS) - left]))
+        return tuple(sorted(seated + self._substitutes()[: max(needed, FEWEST_VOTERS) - remaining]))
 
     def _substitutes(self) -> list[Voter]:
-        """Return who votes if the owner has left too few of the committee: of each group in turn the longest-staying.
+        """Return the members that stand in if the owner has removed too many of the committee, the best first.
 
-        A further removal moves nobody back, so a substitute that has voted stays one.
+        The groups take turns, and each offers its longest-staying member first. A further removal moves nobody back in
+        this order, so a substitute that has voted stays a substitute.
         """
-        out = self.removed.union(self.committee, self.contributors())
-        before = Counter[str]()
+        ineligible = self.removed.union(self.committee, self.contributors())
+        ranked_in_group = Counter[str]()
         ranked = []
         groups = self.groups()
-        for member in sorted((one for one in self.members if one.peer_id not in out), key=lambda one: one.since):
+        eligible = (member for member in self.members if member.peer_id not in ineligible)
+        for member in sorted(eligible, key=lambda member: member.since):
             group = groups.get(member.peer_id, member.peer_id)
-            ranked.append((before[group], member.since, member))
-            before[group] += 1
+            ranked.append((ranked_in_group[group], member.since, member))
+            ranked_in_group[group] += 1
         return [member for _, _, member in sorted(ranked)]
 
     @cached_property
@@ -197,10 +205,10 @@ class CommittedView:
 
     @cached_property
     def _by_stage(self) -> dict[int, tuple[Voter, ...]]:
-        found: dict[int, list[Voter]] = {}
+        by_stage: dict[int, list[Voter]] = {}
         for member in self.members:
-            found.setdefault(member.stage, []).append(member)
-        return {stage: tuple(replicas) for stage, replicas in found.items()}
+            by_stage.setdefault(member.stage, []).append(member)
+        return {stage: tuple(replicas) for stage, replicas in by_stage.items()}
 
     def route_indices(self, route: Sequence[str]) -> tuple[int, ...]:
         """Return a route as indices of members, which are shorter to send; -1 for a peer that is not a member."""
@@ -217,7 +225,7 @@ class CommittedView:
 
     @cached_property
     def _seats(self) -> dict[str, int]:
-        """`_number` of those that may own ballot 0."""
+        """Peer id -> index in `members`, for the members that may own ballot 0."""
         return {peer: _place(self.members, peer) for peer in (self.leader, *self.committee) if peer in self._by_id}
 
     def ballot_owner(self, slot: int, ballot: int) -> Voter:

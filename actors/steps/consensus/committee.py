@@ -1,4 +1,7 @@
-"""Who votes in a run with more members than seats. Pure functions: each voter checks a leader's choice with them.
+"""Chooses the committee: the members that vote in a run that is too large for all to vote.
+
+The functions are pure, so each voter can repeat the leader's choice to check it. A *seat* is a place on the committee,
+and a *group* is a set of members under one control, such as one person's machines. The rules are:
 
 1. No group gets enough seats to block a decision; if voters may lie, no more than may lie, where others suffice.
 2. If there are too few groups for that, members that the owner has invited itself fill the committee. If they do not
@@ -26,7 +29,10 @@ def seats(size: int, liars: int) -> int:
 
 
 def with_founding_committee(first: CommittedView, liars: int) -> CommittedView:
-    """Return view 0 with the few that sign the first decision. It depends only on what the run's owner has signed."""
+    """Return view 0 with the committee that signs the first decision, taken from the stages in turn.
+
+    The choice depends only on what the run's owner has signed.
+    """
     count = seats(COMMITTEE_SIZE, liars)
     if len(first.members) <= count:
         return first
@@ -62,9 +68,10 @@ def choose_committee(
     count = most
     limit = most
     unlimited = set[str]()
-    for option in _limits(most, liars, invited):
-        if sum(keys if group in option[2] else min(keys, option[1]) for group, keys in sizes.items()) >= option[0]:
-            count, limit, unlimited = option
+    for option_count, option_limit, exempt in _limits(most, liars, invited):
+        fillable = sum(keys if group in exempt else min(keys, option_limit) for group, keys in sizes.items())
+        if fillable >= option_count:
+            count, limit, unlimited = option_count, option_limit, exempt
             break
     else:  # some group decides alone whatever is chosen: the seats are shared evenly
         limit = 1
@@ -72,29 +79,35 @@ def choose_committee(
 
     by_group = Counter[str]()
     by_stage = Counter[int]()
-    left = list(members)
+    candidates = list(members)
 
     def rank(member: Voter) -> tuple[int, bool, int, int, int, str]:
+        """Return a candidate's sort key. The lowest gets the next seat, by the rules in the module's docstring."""
         peer = member.peer_id
         held = by_group[group_of[peer]]
         return max(0, held + 1 - limit), peer not in seated, by_stage[member.stage], member.since, held, peer
 
     chosen: list[str] = []
     while len(chosen) < count:
-        best = min(left, key=rank)
+        best = min(candidates, key=rank)
         group = group_of[best.peer_id]
         chosen.append(best.peer_id)
         by_group[group] += 1
         by_stage[best.stage] += 1
         is_full = by_group[group] >= limit and group not in unlimited
-        left = [one for one in left if one is not best and not (is_full and group_of[one.peer_id] == group)]
+        candidates = [
+            member
+            for member in candidates
+            if member is not best and not (is_full and group_of[member.peer_id] == group)
+        ]
     return tuple(sorted(chosen))
 
 
 def _limits(most: int, liars: int, invited: set[str]) -> Iterator[tuple[int, int, set[str]]]:
-    """Yield seats, the seats of one group at most, and the groups that may have more: the best choice first."""
+    """Yield options, the best first: (seats in all, most seats of one group, groups exempt from that limit)."""
     counts = range(most, max(FEWEST_VOTERS, 3 * liars + 1) - 1, -1)
     for count in counts:
+        # The most seats that a group can hold while the other voters still form a quorum.
         harmless = count - quorum_of(count, liars)
         for unlimited in (set[str](), invited):
             for limit in range(liars or harmless, harmless + 1):

@@ -43,8 +43,8 @@ class MachineName:
     @classmethod
     def parse(cls, name: str) -> MachineName | None:
         """Return the parts of a participant's name; None unless a door has made it."""
-        found = _MACHINE.fullmatch(name)
-        return None if found is None else cls(found[1], found[2], int(found[3]), found[4])
+        match = _MACHINE.fullmatch(name)
+        return None if match is None else cls(match[1], match[2], int(match[3]), match[4])
 
 
 def public_name(name: str) -> str:

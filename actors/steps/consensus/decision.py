@@ -1,4 +1,10 @@
-"""Decisions, and the reports of members from which a new leader continues."""
+"""The value that Paxos agrees on in each slot, and the report that a member gives to a new leader.
+
+A `Decision` commits a step, changes the view or rolls back, and carries all that the run needs to continue from it. Two
+parts of it grow with the mesh: the *roster* (the fields in `ROSTER`, such as the members) and the *details* (what each
+member has counted and measured). The *head* is the decision with both replaced by their digests. Voters sign only the
+head, and `thin_decisions.py` sends it with as little of the rest as the receiver needs.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +44,7 @@ NamedManifest = tuple[int, int, bytes]
 MAX_MANIFESTS = 4
 """The most manifests that a decision names. A rollback goes back further if the newest checkpoint is damaged."""
 _MAX_LOSS_BYTES = 2048
-"""More than `Decision.losses` can take."""
+"""An upper bound for the length of `Decision.losses`."""
 ROSTER = (
     "members",
     "assignments",
@@ -67,7 +73,7 @@ class SignedProposal:
     digest: bytes
     """The hash of the decision."""
     signature: bytes
-    """The leader's."""
+    """The leader's signature."""
 
 
 @dataclass(frozen=True)
@@ -86,9 +92,9 @@ class Thin:
     """The digest of the roster."""
     roster_bytes: int
     holders: bytes
-    """A bit for each member. The head's own `holders` are those that are no members."""
+    """A bit for each member that is among the decision's `holders`. The head's `holders` lists only non-members."""
     sources: bytes
-    """The same for `sources` of the record."""
+    """A bit for each member that is among the record's `sources`."""
     change: RosterChange | None = field(default=None, metadata=ADDED)
     """Leads to the roster from one that the receiver may have. This and the next field are not signed."""
     details: bytes = field(default=b"", metadata=ADDED)
@@ -133,7 +139,7 @@ class Decision:
     tickets: dict[str, str] = field(default_factory=dict)
     """Ticket -> peer id of the only participant that has a stage by it."""
     receipts: dict[int, bytes] = field(default_factory=dict)
-    """Number of a member -> its receipt for `work`. One that has seen something else signs none."""
+    """Index of a member -> its signed receipt for `work`. A member that has seen other work signs none."""
     liars_removed: dict[str, Equivocation] = field(default_factory=dict)
     """Peer id of a participant that never gets a vote or a stage again -> why."""
     codec_learns: bool = field(default=True, metadata=ADDED)
@@ -160,7 +166,7 @@ class Decision:
     omitted_details: bytes = field(default=b"", metadata=ADDED)
     """Digest of the details, if they are not here: `record` is then their `summary`, and there are no receipts."""
     thin: Thin | None = field(default=None, metadata=ADDED)
-    """What stands for the fields that grow; only in a head. No part of the protocol acts on one."""
+    """Set only in a head, where it replaces the fields that grow. No part of the protocol acts on a head."""
     signed_whole: bool = field(default=False, metadata=ADDED)
     """Whether its voters have signed all fields at once; see `steps/migrations/whole_decisions.py`."""
     level: int = field(default=FIRST_LEVEL, metadata=ADDED)
@@ -187,7 +193,7 @@ class Decision:
 
     def pardoned_until(self, peer: str) -> int:
         """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""
-        return next((one.step_id for one in self.pardons if one.peer == peer), -1)
+        return next((pardon.step_id for pardon in self.pardons if pardon.peer == peer), -1)
 
     def newly_convicted(self, before: Decision) -> list[str]:
         """Return the peers that are convicted in this decision, and were not in an earlier one."""
@@ -199,7 +205,7 @@ class Decision:
 
     @cached_property
     def _convicted(self) -> frozenset[str]:
-        """An open run convicts thousands over the months, and callers ask about each of them."""
+        """`convicted` as a set: an open run convicts thousands over the months, and callers ask about each."""
         return frozenset(self.convicted)
 
     def is_plausible(self, stages: int) -> bool:
@@ -209,7 +215,7 @@ class Decision:
         peers = self.roster.each("members", "peer_id")
         ordered = all(map(lt, peers, peers[1:], strict=False))
         placed = all(0 <= stage < stages for stage in set(self.roster.each("members", "stage")))
-        seated = list(self.committee) == sorted({one for one in self.committee if _has(peers, one)})
+        seated = list(self.committee) == sorted({peer for peer in self.committee if _has(peers, peer)})
         return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
 
     @cached_property
@@ -234,31 +240,33 @@ class Decision:
     @cached_property
     def stages_by_group(self) -> dict[str, set[int]]:
         """Group -> all stages that its peers have been assigned."""
-        found: dict[str, set[int]] = {}
+        stages: dict[str, set[int]] = {}
         for peer, group in self.group_by_peer.items():
-            found.setdefault(group, set()).update(self.assignments.get(peer, ()))
-        return found
+            stages.setdefault(group, set()).update(self.assignments.get(peer, ()))
+        return stages
 
     @cached_property
     def holdings_before(self) -> Holdings:
         """`held_before`, with what keys have brought along into their present groups."""
-        found = Holdings(self.held_before)
-        for peer, group in self.group_by_peer.items() if self.held_before else ():
-            if layers := found.of(peer):
-                found.add(peer, group, layers)
-        return found
+        holdings = Holdings(self.held_before)
+        if not self.held_before:
+            return holdings
+        for peer, group in self.group_by_peer.items():
+            if layers := holdings.of(peer):
+                holdings.add(peer, group, layers)
+        return holdings
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
         """Peer id -> the microbatches that it has counted in the committed step."""
         counted = self.record.work if self.record is not None else {}
-        return {one.peer_id: counted[one.name] for one in self.members if one.name in counted}
+        return {member.peer_id: counted[member.name] for member in self.members if member.name in counted}
 
-    # Its parts
+    # Roster, details and head
 
     @cached_property
     def roster(self) -> Roster:
-        """The fields in `ROSTER`. `follow` makes it faster."""
+        """The fields in `ROSTER`, encoded. Calling `follow` first reuses the encoding of unchanged fields."""
         return NO_ROSTER.with_values(vars(self))
 
     @property
@@ -273,21 +281,24 @@ class Decision:
 
     @cached_property
     def head(self) -> Decision:
-        """What all members get, and voters sign. It grows by two bits for each member."""
+        """This decision without roster and details: what all members get, and voters sign.
+
+        Holders and sources become bitmaps over the members, so the head grows by only two bits for each member.
+        """
         if self.thin is not None:
             return replace(self, thin=replace(self.thin, change=None, details=b""))
         short = self.without_details()
         holders = self.holders
-        held = b""
+        holder_bits = b""
         if all(map(lt, holders, holders[1:], strict=False)):  # else bits would not restore their order
             peers = self.roster.each("members", "peer_id")
             holding = set(holders)
-            held = to_marks([peer in holding for peer in peers])
+            holder_bits = to_marks([peer in holding for peer in peers])
             holders = tuple(sorted(holding.difference(peers)))
         record = short.record
-        reading = set(short.record.sources if short.record is not None else ())
-        sources = to_marks([member.name in reading for member in self.members]) if reading else b""
-        thin = Thin(self.roster.digest, self.roster.nbytes, held, sources)
+        source_names = set(short.record.sources if short.record is not None else ())
+        sources = to_marks([member.name in source_names for member in self.members]) if source_names else b""
+        thin = Thin(self.roster.digest, self.roster.nbytes, holder_bits, sources)
         return replace(
             short, record=record and replace(record, sources=[]), holders=holders, thin=thin, **NO_ROSTER.values
         )
@@ -319,11 +330,11 @@ class Decision:
         return short.remember(**self._remembered("roster", "view", "head", "digest"))
 
     def as_kept(self) -> Decision:
-        """Return it without details and without the tables of its view, which take more memory than all the rest."""
+        """Return a copy for long keeping, without the details and the view's tables, which take the most memory."""
         return replace(self.without_details()).remember(**self._remembered("roster", "head", "digest"))
 
     def follow(self, before: Decision) -> None:
-        """Take over from an earlier decision what was computed there, as far as it is equal."""
+        """Reuse an earlier decision's cached roster, view and contributors, as far as they are unchanged."""
         if "roster" not in vars(self):
             self.remember(roster=before.roster.with_values(vars(self)))
         if self.view == before.view:
@@ -332,14 +343,17 @@ class Decision:
             self.remember(**before._remembered("contributors"))
 
     def follow_view(self, before: Decision) -> tuple[list[Voter], list[Voter]]:
-        """Return the members that have gone and come since an earlier decision. Both must have theirs in order."""
+        """Return the members that have left and joined since an earlier decision. Both must have sorted members.
+
+        If few have changed, this view's lookup tables are derived from the earlier view's.
+        """
         gone, come = self.roster.exchanged(before.roster, "members")
         if self.view is not before.view and len(gone) + len(come) < len(self.members) / 2:
             self.view.follow(before.view, gone, come)
         return gone, come
 
     def __getstate__(self) -> dict[str, object]:
-        """A driver gets the fields, without all that was computed from them."""
+        """Pickle only the fields, so that a driver does not receive the cached properties."""
         return {name: vars(self)[name] for name in self.__dataclass_fields__}
 
     def remember(self, **properties: object) -> Decision:
@@ -352,12 +366,12 @@ class Decision:
 
     @cached_property
     def digest(self) -> bytes:
-        """Stands for the decision in signatures."""
+        """The hash that represents the decision in signatures."""
         is_old = self.signed_whole and self.thin is None
         return digest(replace(self, signed_whole=False) if is_old else self.head)
 
     def travels_whole(self, few: int = FEW) -> bool:
-        """Whether it is sent and stored as it is."""
+        """Whether the decision is sent and stored complete, and not as a head."""
         return self.signed_whole or len(self.roster) <= few
 
     @cached_property
@@ -367,7 +381,7 @@ class Decision:
 
     @property
     def reference(self) -> str:
-        """Stands for the decision in tickets: `slot:digest`."""
+        """The string that identifies the decision in tickets: `slot:digest`."""
         return f"{self.slot}:{self.digest.hex()}"
 
 
@@ -423,7 +437,7 @@ class MemberReport:
     spare: bool = False
     """Whether the participant is a spare, which gets no microbatches as long as other replicas of its stage do."""
     timeline: int = 0
-    """The newest one that it knows of."""
+    """The newest timeline that it knows of."""
     last_plan: PlanNumber = (0, 0, 0)
     """The newest plan of the step that it has followed."""
     routes: RouteTable = field(default_factory=RouteTable)

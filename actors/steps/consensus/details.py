@@ -1,4 +1,9 @@
-"""The details of a commit: what each participant has counted, measured and signed. They grow with the mesh."""
+"""The details of a commit: what each participant has counted, measured and signed.
+
+The details grow with the mesh, so a decision's signed head has only their digest. In a large run only voters get them,
+and other members get a `summary`. This module compresses them for the wire, reads them within bounds, and keeps the
+newest ones for participants that ask for them.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ class Details:
 
     @cached_property
     def digest(self) -> bytes:
-        """Stands for them in the head of a decision."""
+        """The hash that represents the details in the head of a decision."""
         return digest(self)
 
     @cached_property
@@ -80,7 +85,7 @@ class KeptDetails:
         self._nbytes = 0
 
     def keep(self, slot: int, details: Details) -> None:
-        """Keep those of the newest commit, and drop the oldest ones beyond the bounds."""
+        """Keep the details of the newest commit, and drop the oldest ones beyond the bounds."""
         self._nbytes += len(details.packed) - len(self.of(slot))
         self._packed[slot] = details.packed
         while len(self._packed) > MAX_KEPT or self._nbytes > MAX_KEPT_BYTES:

@@ -1,4 +1,8 @@
-"""Digests of a message's values, for signatures."""
+"""Hashes the values of messages, so that they can be signed.
+
+Signer and verifier must get the same bytes from equal values. So a value is first put into a *canonical* encoding:
+msgpack, with sorted dictionaries, whole floats as integers, and without `ADDED` fields that have their default.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ EXACT = 1 << 53
 
 
 _FIELDS: dict[type[Any], tuple[tuple[str, ...], dict[str, Any]]] = {}
-"""Dataclass -> names of its first fields, and defaults of `ADDED` ones: `fields` takes longer than all the rest."""
+"""Cache: dataclass -> names of its original fields, and defaults of its `ADDED` ones. `fields` is slow."""
 
 
 def digest(value: object) -> bytes:
@@ -40,18 +44,22 @@ def digest_of(data: bytes) -> bytes:
 
 
 def _plain(value: Any) -> Any:
+    """Convert a value to the lists and scalars that its canonical encoding consists of."""
     kind = type(value)
     if kind is str or kind is int or kind is bytes or kind is bool or value is None:
         return value
     if kind is tuple or kind is list:
-        return [item if type(item) is int else _plain(item) for item in value]  # a call for each index would count
+        # Integers are tested inline, because a call for each index of a long tuple would be slow.
+        return [item if type(item) is int else _plain(item) for item in value]
     if kind is dict:
         return [(_plain(key), _plain(value[key])) for key in sorted(value)]
     if isinstance(value, float):
         return int(value) if abs(value) < EXACT and value.is_integer() else float(value)
     if kind in _FIELDS or is_dataclass(value):
         names, defaults = _fields(kind)
-        added = [(name, _plain(one)) for name, default in defaults.items() if (one := getattr(value, name)) != default]
+        added = [
+            (name, _plain(item)) for name, default in defaults.items() if (item := getattr(value, name)) != default
+        ]
         return [_plain(getattr(value, name)) for name in names] + added
     return value
 

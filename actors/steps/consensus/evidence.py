@@ -1,4 +1,9 @@
-"""Signed statements about a member's work: evidence that convicts it, signed sums, and the owner's pardon."""
+"""Signed statements about a member's work: evidence that convicts it, signed sums, and the owner's pardon.
+
+In a run that checks work, a replica signs each activation or gradient that it sends (its *answer*). Another replica of
+the stage, the *twin*, recomputes some answers and signs what it finds. A decision that *convicts* a member, and so bars
+it from the run, carries these statements as `Evidence`. The checks themselves are in `steps/checks/`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ class SignedAnswer:
 
     @property
     def is_gradient(self) -> bool:
-        """Whether it went backward."""
+        """Whether the answer is that of a backward pass."""
         return len(self.inputs) == 2
 
 
@@ -71,7 +76,7 @@ class Evidence:
     @property
     def step_id(self) -> int:
         """The id of the earliest step or round that the evidence is about."""
-        return self.answer.step_id if self.answer else min((one.step_id for one in self.parts), default=0)
+        return self.answer.step_id if self.answer else min((finding.step_id for finding in self.parts), default=0)
 
 
 # Signed sums, which show who is wrong when the replicas of a stage report different averages.

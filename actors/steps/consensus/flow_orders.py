@@ -1,4 +1,9 @@
-"""What the leader's orders say in a flowing round, beyond what they say in any round."""
+"""The extra fields that the leader's plans and orders to average have in a flowing round.
+
+A *flowing* round is an open run's round of local steps. Each microbatch gets one route and is dropped if that fails, so
+the stages may count different microbatches. A replica's *part* is its contribution to its stage's average. *Founders*
+are the participants with which the run began, and a *door* is an admission server.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ class SumsSource:
     peer: str
     """A founder of the stage before."""
     average_hash: str
-    """Names the average that has them."""
+    """The hash of the average that contains the sums."""
 
 
 @dataclass(frozen=True)

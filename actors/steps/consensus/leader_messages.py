@@ -1,4 +1,10 @@
-"""Orders of a slot's leader, and the members' answers."""
+"""The orders that a slot's leader sends to the members, and their answers.
+
+In an undisturbed step, the leader sends a `Plan` (who computes which microbatch), then `StartAveraging`, and each
+member answers `ReadyToCommit`. An *order* is one of these two messages of the leader. Orders are numbered, and an
+answer repeats slot, ballot and number, so that stale answers are recognised. A replica has *counted* a microbatch once
+its gradient is in the replica's sum. The other messages report liveness, changes and stalls.
+"""
 
 from __future__ import annotations
 
@@ -203,7 +209,7 @@ class ReadyToCommit(SlotMessage):
     probed_by: tuple[str, ...] = ()
     """In a flowing round: the suspended replicas whose trial slices have reached the sender."""
     named_sums: NamedSums = NO_SUMS
-    """Those of the counted microbatches."""
+    """The named sums of the counted microbatches."""
 
     @property
     def all_counted(self) -> tuple[int, ...]:

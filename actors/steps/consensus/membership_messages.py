@@ -1,4 +1,9 @@
-"""Requests to join the run, to get a stage and to leave, and the messages that end the run or change its voters."""
+"""Requests to join the run, to get a stage and to leave, and the messages that end the run or change its voters.
+
+A participant without a stage sends `StageRequest`, fetches the state of the stage that it gets, and then sends
+`AdmissionRequest`. It repeats a request until a decision grants it. The run's owner acts through signed messages:
+`RemoveVoters`, `GrantPardon` and `ChangeSettings`.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""How much of a message's room a value takes, without encoding it.
+"""Bounds the encoded size of a value from above, without encoding it.
 
-A step therefore has at most about 9,300 microbatches with 1 stage, 6,500 with 4, and 2,900 with 16. With 8 stages and
-2,048 microbatches, a run has room for about 1,380 members, or 1,080 with Byzantine voters. With local steps, these
-are about 1,060 and 850.
+A message has a limit on its bytes, and another on the entries of its collections. `Size` tracks both, and its `weight`
+folds them into one number. `room.py` uses that to refuse runs whose messages would not fit.
+
+Within these limits, a step has at most about 9,300 microbatches with 1 stage, 6,500 with 4, and 2,900 with 16. With 8
+stages and 2,048 microbatches, a run has room for about 1,380 members, or 1,080 with Byzantine voters. With local steps,
+these are about 1,060 and 850.
 """
 
 from __future__ import annotations
@@ -41,33 +44,38 @@ class Size:
 def size_of(value: object) -> Size:
     """Return the size of a message, or of a part of one."""
     nbytes = entries = 0
-    left: list[Any] = [value]
-    while left:
-        one = left.pop()
-        kind = type(one)
+    pending: list[Any] = [value]
+    while pending:
+        item = pending.pop()
+        kind = type(item)
         if kind is str:
-            nbytes += 3 + (len(one) if one.isascii() else 4 * len(one))
+            nbytes += 3 + (len(item) if item.isascii() else 4 * len(item))
         elif kind is int:
-            nbytes += 1 if -32 <= one < 128 else 3 if 0 < one < 1 << 16 else 9
-        elif kind is float or kind is bool or one is None:
+            if -32 <= item < 128:  # msgpack's fixint
+                nbytes += 1
+            elif 0 < item < 1 << 16:  # uint16
+                nbytes += 3
+            else:
+                nbytes += 9
+        elif kind is float or kind is bool or item is None:
             nbytes += 9
         elif kind is bytes:
-            nbytes += 5 + len(one)
+            nbytes += 5 + len(item)
         elif kind is tuple or kind is list or kind is dict:
-            nbytes = nbytes + (1 if len(one) < 16 else 5)
-            entries = entries + len(one)
-            left += one
+            nbytes = nbytes + (1 if len(item) < 16 else 5)
+            entries = entries + len(item)
+            pending += item
             if kind is dict:
-                left += one.values()
-        elif is_dataclass(one):
+                pending += item.values()
+        elif is_dataclass(item):
             nbytes += 3
-            for name in one.__dataclass_fields__:
+            for name in item.__dataclass_fields__:
                 # a field for floats may hold an integer, which is sent as a float
-                field = getattr(one, name)
+                field = getattr(item, name)
                 nbytes += 1 + len(name)
-                left.append(0.0 if type(field) is int else field)
-        elif isinstance(one, Enum):
-            left.append(one.value)
+                pending.append(0.0 if type(field) is int else field)
+        elif isinstance(item, Enum):
+            pending.append(item.value)
         else:
             nbytes += 9
     return Size(nbytes, entries)

@@ -1,4 +1,8 @@
-"""Messages of single-decree Paxos (Lamport 1998), and those by which a participant learns what it has missed."""
+"""Messages of single-decree Paxos (Lamport 1998), and those by which a participant learns what it has missed.
+
+A slot is decided by `Prepare`, `Promise`, `Accept` and `Accepted`, and announced by `Decided`. Ballot 0 skips the first
+two, except in view 0. If voters may lie, `Endorsed` comes before `Accepted`. `paxos.py` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +111,7 @@ class Decided(Message):
 
     decision: Decision
     proof: Proof = field(default_factory=Proof, compare=False)
-    """Other voters may prove the same decision."""
+    """The votes for the decision. It is not compared, since other voters' votes may prove the same decision."""
     earlier: tuple[ProvenDecision, ...] | None = field(default=None, compare=False)
     """To a participant that asked: the changes of view and the last steps that it has missed, the newest last."""
     abridged: bool = field(default=False, compare=False)

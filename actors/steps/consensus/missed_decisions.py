@@ -1,4 +1,4 @@
-"""The answer to a participant that has missed decisions. Pure functions.
+"""Builds the answer to a participant that has missed decisions, for example after a restart. Pure functions.
 
 What does not fit into one page is sent in several, each when it is asked for:
 
@@ -46,15 +46,17 @@ def answer(
         if len(page) > 1:
             continues = page[-1].decision.slot < newest.decision.slot
             return Decided(page[-1].decision, page[-1].proof, page[:-1], continues=continues)
+    # Send the oldest missed decisions if they are all, or if the participant has asked for pages and can verify them.
     page = leading(missed, PAGE_BYTES)
     if len(page) == len(missed) or (view_number is not None and _leads_on(missed, slot, view_number)):
         return Decided(page[-1].decision, page[-1].proof, page[:-1], continues=len(page) < len(missed))
+    # Otherwise send the newest decision, with the last changes of view before it, the oldest first.
     last = leading((newest, *reversed(_changes(missed[:-1])[-LAST_CHANGES:])), PAGE_BYTES)
     return Decided(newest.decision, newest.proof, last[:0:-1], abridged=view_number is None)
 
 
 def _changes(decisions: Iterable[ProvenDecision]) -> list[ProvenDecision]:
-    return [one for one in decisions if one.changes_view]
+    return [proven for proven in decisions if proven.changes_view]
 
 
 def _leads_on(missed: Sequence[ProvenDecision], slot: int, view_number: int) -> bool:
@@ -63,5 +65,5 @@ def _leads_on(missed: Sequence[ProvenDecision], slot: int, view_number: int) -> 
         if missed[0].decision.slot != slot + 1:
             return False
         view_number = missed[0].proof.view_number
-    before = (view_number, *(one.decision.view_number for one in missed))
-    return all(one.proof.view_number == number for one, number in zip(missed, before, strict=False))
+    before = (view_number, *(proven.decision.view_number for proven in missed))
+    return all(proven.proof.view_number == number for proven, number in zip(missed, before, strict=False))

@@ -1,4 +1,7 @@
-"""Who has counted which microbatches of a round, in a form that does not grow with members times microbatches.
+"""Compresses the record of who has counted which microbatches in a long round of local steps.
+
+Orders, reports and decisions carry that record. As bitmaps it would grow with members times microbatches, and outgrow
+a message. A replica has *counted* a microbatch if it has added its gradient.
 
 Each stage has a table with a row for each step and a column for each microbatch, whose cell names the one replica that
 has counted it. The first row is written whole, and each later one as its exceptions to the row before. While speeds and
@@ -66,25 +69,30 @@ class PackedWork:
         return [name for group in self.groups for name in group]
 
     def fits(self, most_steps: int, microbatches: int, most_groups: int) -> bool:
-        """Whether it can be read, and is about a round of this shape. Call it before believing a peer's."""
+        """Whether the data can be read, and describes a round of this shape. Call it before trusting a peer's."""
         has_shape = self.steps <= most_steps and self.microbatches == microbatches and len(self.groups) <= most_groups
         return has_shape and len(set(self.names)) == len(self.names) and self._tables() is not None
 
     @cached_property
     def work(self) -> dict[str, tuple[int, ...]]:
         """Participant -> its microbatches in ascending order. Nobody has any if the data cannot be read."""
-        found = dict.fromkeys(self.names, tuple[int, ...]())
+        by_name = dict.fromkeys(self.names, tuple[int, ...]())
         if (tables := self._tables()) is None:
-            return found
+            return by_name
         for table, group in zip(tables.reshape(len(self.groups), -1), self.groups, strict=True):
             counted = np.flatnonzero(table)
+            # Sort the microbatches by who has counted them, and split them where that number changes.
             counted = counted[np.argsort(table[counted], kind="stable")]
             ends = np.searchsorted(table[counted], np.arange(len(group)), side="right")
-            found.update(zip(group, (tuple(part.tolist()) for part in np.split(counted, ends)[1:]), strict=True))
-        return found
+            by_name.update(zip(group, (tuple(part.tolist()) for part in np.split(counted, ends)[1:]), strict=True))
+        return by_name
 
     def _tables(self) -> Table | None:
-        """Return [groups, steps, microbatches] of each counter's number from 1 on, or None. It inflates no more."""
+        """Decode the tables as [groups, steps, microbatches]; None if the data is invalid.
+
+        A cell has the 1-based place in its group of the participant that counted the microbatch, or 0 for nobody.
+        Decompression stops just past the expected size.
+        """
         shape = (len(self.groups), self.steps, self.microbatches)
         if min(shape) < 1 or math.prod(shape) > MAX_CELLS or max(map(len, self.groups)) > MAX_NAMES:
             return None
@@ -99,7 +107,7 @@ class PackedWork:
             return None
         tables = _restored(np.frombuffer(data, cell).astype(np.int32).reshape(shape))
         is_named = all(
-            0 <= one.min() <= one.max() <= len(group) for one, group in zip(tables, self.groups, strict=True)
+            0 <= table.min() <= table.max() <= len(group) for table, group in zip(tables, self.groups, strict=True)
         )
         return tables if is_named else None
 
@@ -116,11 +124,16 @@ def _cell_type(groups: Sequence[Sequence[str]]) -> np.dtype[np.unsignedinteger]:
 
 
 def _places(microbatches: int) -> NDArray[np.int64]:
+    """Return the column of each microbatch in the order of the lanes."""
     return np.arange(microbatches, dtype=np.int64) * lane_stride(microbatches) % microbatches
 
 
 def _exceptions(tables: Table) -> Table:
-    """Return 0 for a cell that is as in the step before; else 1 + its zigzag difference to its row's last exception."""
+    """Delta-encode the tables: a cell becomes 0 if it is as in the step before.
+
+    Any other cell is an *exception*. It becomes 1 + the zigzag code of its difference from the row's previous
+    exception, so the differences 0, -1, 1, -2 become 1, 2, 3, 4.
+    """
     ordered = np.empty_like(tables)
     ordered[..., _places(tables.shape[-1])] = tables
     changed = np.diff(ordered, axis=1, prepend=0) != 0
@@ -133,8 +146,10 @@ def _exceptions(tables: Table) -> Table:
 
 
 def _restored(cells: Table) -> Table:
+    """Undo `_exceptions`."""
     differences = np.where(cells % 2, cells // 2, -(cells // 2))
     ordered = np.cumsum(differences, axis=2, dtype=np.int32)
+    # The first step has no step before it, so its cells without an exception are 0.
     ordered[:, 0] *= cells[:, 0] != 0
     for step in range(1, cells.shape[1]):
         np.copyto(ordered[:, step], ordered[:, step - 1], where=cells[:, step] == 0)

@@ -70,7 +70,7 @@ class PaxosInstance:
         self._rejected_by: dict[str, int] = {}
         """Voter -> the higher ballot that it has promised."""
         self.ready_for = 0
-        """If voters may lie: the highest ballot that this one follows, by its own timeouts."""
+        """If voters may lie: the highest ballot that this acceptor's own timeouts allow it to follow."""
         self.proposer: ProposerState | None = None
 
     def restore(self, vote: AcceptorState) -> None:
@@ -101,7 +101,7 @@ class PaxosInstance:
 
     @property
     def unsaved_state(self) -> tuple[object, ...] | None:
-        """Changes with every promise and every accepted proposal; None if this generation is no member."""
+        """A value that changes with every promise and accepted proposal; None in view 0, and for a non-member."""
         view = self.view
         if view.number == 0 or not view.is_admitted(self._me, self._generation):
             return None
@@ -222,13 +222,16 @@ class PaxosInstance:
         return self._owns(sender, message.ballot) and (not self.is_voter or message.removed == self.removed)
 
     def _owns(self, sender: str, ballot: int) -> bool:
+        """Whether the sender owns this ballot, and this participant may follow it."""
         if not (self.is_admitted and 0 <= ballot < MAX_BALLOTS):
             return False
         if not self.is_voter:
+            # A member without a vote moves to a higher ballot only when it is shown a quorum's promises (`follow`).
             possible = ballot <= self.promised
         elif self.view.is_outside_committee(sender):
             possible = False
         else:
+            # If voters may lie, another voter's higher ballot has to wait for this acceptor's own timeouts.
             possible = not self.view.tolerated or sender == self._me or ballot <= max(self.promised, self.ready_for)
         return possible and self.view.ballot_owner(self.slot, ballot).peer_id == sender
 
@@ -240,11 +243,14 @@ class PaxosInstance:
         self.ready_for = max(self.ready_for, ballot, self.promised + len(self.view.members) - 1)
 
     def needs_mandate(self, ballot: int) -> bool:
-        """Whether members without a vote need promises for a ballot. In view 0 these show that all mean one view."""
+        """Whether members without a vote follow this ballot only when shown a *mandate*: a quorum's promises.
+
+        In view 0 that includes ballot 0, where the promises show that all mean the same view.
+        """
         return bool(self.view.committee) and (ballot > 0 or self.view.number == 0)
 
     def follow(self, ballot: int) -> None:
-        """A quorum has promised to follow a ballot."""
+        """Follow a ballot that a quorum has promised to follow."""
         self._promise(ballot)
 
     def _promise(self, ballot: int) -> None:
@@ -260,7 +266,7 @@ class PaxosInstance:
         return True
 
     def on_rejected(self, sender: str, message: BallotRejected) -> None:
-        """A voter has promised a higher ballot than this member's. That counts if not all who say so may lie."""
+        """Note that a voter has promised a higher ballot, and follow it once more voters say so than may lie."""
         if self.proposer is None or not 0 <= message.ballot < MAX_BALLOTS or self.view.member(sender) is None:
             return
         # Removed voters may have elected a leader of which only members without a vote know.

@@ -1,4 +1,9 @@
-"""What the leader's orders consist of: routes of microbatches, and the progress of a round and its averages."""
+"""The building blocks of the leader's orders: routes of microbatches, and attempts at an average.
+
+A plan gives each microbatch a *route*: its origin, and one replica of each stage. Members work with `PlannedRoute`s,
+which travel in the compact form of a `RouteTable`. A replica *counts* a microbatch by adding its gradient to the sum
+that will be averaged.
+"""
 
 from __future__ import annotations
 
@@ -84,4 +89,4 @@ class Attempt:
     length: int
     """The steps of the round."""
     chunks: int
-    """How many of the first chunks are final: at its start, in an order; by now, in a report."""
+    """How many of the first chunks are final. An order gives that for the attempt's start, a report for the present."""

@@ -1,9 +1,11 @@
-"""The proof of a decision: a quorum of the voters have signed their votes for it.
+"""Signs and verifies votes, so that a participant can check a decision without trusting its sender.
 
-A signed vote names the run, its settings, the slot, the ballot, the view that decides, and the decision. So whoever
-knows one view can check every decision of that view, and with it the next view. See docs/threat_model.md.
+The *proof* of a decision is the signed votes of a quorum. A signed vote names the run, its settings, the slot, the
+ballot, the view that decides, and the decision. So whoever knows one view can check every decision of that view, and
+with it the next view. See docs/threat_model.md.
 
-A signed receipt confirms who has counted which microbatches in a step: see `receipts.py`.
+`DecisionProofs` also signs the protocol's other statements, each under a prefix of its own. One is the *receipt*, by
+which a member confirms who has counted which microbatches in a step (see `seen_work`).
 """
 
 from __future__ import annotations
@@ -82,6 +84,7 @@ class ProvenDecision:
     @cached_property
     def weight(self) -> int:
         """Bytes that it takes of a message, at most."""
+        # Each vote is an entry of the message, which weighs 16 bytes (see `Size.weight`).
         votes = sum(map(len, self.proof.votes.values())) + 16 * len(self.proof.votes)
         return self.decision.weight + votes + size_of(self.proof.removals).weight + 128
 
@@ -167,10 +170,11 @@ class DecisionProofs:
 
         In slot 1 a process may have forgotten what an earlier one has proposed.
         """
-        one = proof.first
-        other = proof.second
-        same = (one.slot, one.ballot) == (other.slot, other.ballot) and one.slot > 1 and one.digest != other.digest
-        return same and self.has_proposed(leader, one) and self.has_proposed(leader, other)
+        first = proof.first
+        second = proof.second
+        same_ballot = (first.slot, first.ballot) == (second.slot, second.ballot)
+        conflict = same_ballot and first.slot > 1 and first.digest != second.digest
+        return conflict and self.has_proposed(leader, first) and self.has_proposed(leader, second)
 
     def _proposal(self, slot: int, ballot: int, digest: bytes) -> bytes:
         return f"tessera/propose/1\n{self._run}\n{slot}\n{ballot}\n".encode() + digest
@@ -178,7 +182,7 @@ class DecisionProofs:
     # Receipts
 
     def confirm(self, slot: int, counted: Work) -> bytes:
-        """Return this participant's receipt: as far as it knows, these have counted these microbatches."""
+        """Return this participant's receipt, which confirms that `counted` is the work that it has seen."""
         return self._signatures.sign(self._receipt(slot, counted))
 
     def is_receipt(self, slot: int, counted: Work, peer: str, signature: bytes) -> bool:
@@ -228,7 +232,7 @@ class DecisionProofs:
     # Proofs
 
     def prove(self, view: CommittedView, ballot: int, votes: Mapping[str, bytes]) -> Proof:
-        """Return the proof that a quorum's votes are."""
+        """Combine a quorum's votes (peer id -> signature) into a proof."""
         signed = dict(zip(view.route_indices(list(votes)), votes.values(), strict=True))
         return Proof(view.number, ballot, signed, self.removals if view.removed else ())
 
@@ -238,6 +242,7 @@ class DecisionProofs:
         return self._is_of_quorum(view, proven.proof, is_signed)
 
     def _is_of_quorum(self, view: CommittedView, proof: Proof, is_signed: Callable[[str, bytes], bool]) -> bool:
+        """Whether a proof has valid signatures of a quorum, given the owner's removals of voters that it carries."""
         removed = {peer for message in proof.removals if self.owner_signed(message) for peer in named(view, message)}
         if removed != view.removed and (removed or view.committee):  # who votes in a committee depends on them
             view = replace(view, removed=frozenset(removed))
@@ -265,7 +270,7 @@ class DecisionProofs:
         """Keep the proof of a decision that was taken, and the changes of view that lead to it."""
         self.newest = proven.proof
         learned = [*earlier, proven]
-        changes = [one for one in learned if one.changes_view]
+        changes = [entry for entry in learned if entry.changes_view]
         self.view_changes = _newest(_continued(self.view_changes, changes), MAX_VIEW_CHANGES)
         kept = min(MAX_RECENT, max(1, MAX_RECENT_VOTERS // len(proven.decision.committee or proven.decision.members)))
         self.recent = _newest(_continued(self.recent, learned), kept)
@@ -275,29 +280,30 @@ class DecisionProofs:
 
         A participant that knows no decision, whose slot is negative, gets the changes of view only.
         """
-        known = {one.decision.slot: one for one in (*self.view_changes, *(self.recent if slot >= 0 else ()))}
+        known = {proven.decision.slot: proven for proven in (*self.view_changes, *(self.recent if slot >= 0 else ()))}
         return tuple(known[number] for number in sorted(known) if slot < number < newest)
 
     def missed(self, view: CommittedView, earlier: Iterable[ProvenDecision]) -> Iterator[ProvenDecision]:
         """Yield the earlier decisions whose proofs hold, beginning with a known view."""
-        for one in earlier:
-            if self.proves(view, one):
-                view = one.decision.view
-                yield one
+        for proven in earlier:
+            if self.proves(view, proven):
+                view = proven.decision.view
+                yield proven
 
 
 def leading(decisions: Iterable[ProvenDecision], nbytes: int) -> tuple[ProvenDecision, ...]:
     """Return the first decisions, as many as fit into these bytes, and at least one."""
     taken: list[ProvenDecision] = []
-    for one in decisions:
-        nbytes -= one.weight
+    for proven in decisions:
+        nbytes -= proven.weight
         if taken and nbytes < 0:
             break
-        taken.append(one)
+        taken.append(proven)
     return tuple(taken)
 
 
 def _newest(decisions: tuple[ProvenDecision, ...], count: int) -> tuple[ProvenDecision, ...]:
+    """Return the last decisions, at most `count`, within the bounds on bytes and roster entries."""
     count = min(count, most_kept(decisions[-1].decision)) if decisions else count
     return leading(reversed(decisions[-count:]), MAX_KEPT_BYTES)[::-1]
 
@@ -310,7 +316,7 @@ def most_kept(newest: Decision) -> int:
 def _continued(known: tuple[ProvenDecision, ...], later: Iterable[ProvenDecision]) -> tuple[ProvenDecision, ...]:
     """Append decisions that are newer than the last one."""
     newest = known[-1].decision.slot if known else -1
-    return (*known, *(one for one in later if one.decision.slot > newest))
+    return (*known, *(proven for proven in later if proven.decision.slot > newest))
 
 
 def named(view: CommittedView, message: RemoveVoters) -> frozenset[str]:
@@ -321,8 +327,9 @@ def named(view: CommittedView, message: RemoveVoters) -> frozenset[str]:
     """
     if not view.number - len(message.voters) <= message.view_number <= view.number:
         return frozenset()
-    members = (one for one in view.members if one.since <= message.view_number)  # others were admitted again since
-    return frozenset(one.peer_id for one in members if message.voters.get(one.peer_id) == one.generation)
+    # A member with a later `since` was admitted again after the removal.
+    members = (member for member in view.members if member.since <= message.view_number)
+    return frozenset(member.peer_id for member in members if message.voters.get(member.peer_id) == member.generation)
 
 
 # What a receipt is about. Pure functions.
@@ -354,7 +361,9 @@ def _expected_work(
     count = max(stages.values(), default=0) + 1
     routes: dict[int, list[str]] = {}
     for peer, indices in work.items():
-        for index in indices if peer in stages else ():
+        if peer not in stages:
+            continue
+        for index in indices:
             routes.setdefault(index, [""] * count)[stages[peer]] = peer
     return {
         peer: seen_work(

@@ -17,7 +17,7 @@ from actors.steps.consensus.packed_work import MAX_CELLS
 FIXED = Size(16 << 10, 256)
 """Fields of which a message has one, with the reasons for unusable checkpoints."""
 
-# Of one member in a proposal with its proof, without its name; and more if voters may lie.
+# What one member adds to a proposal with its proof, without its name; and what it adds beyond that if voters may lie.
 MEMBER = Size(480, 10)
 SIGNED_AVERAGE = Size(160, 0)
 
@@ -36,6 +36,7 @@ RESERVE = Size(32 << 10, 2048)
 MAX_REMEMBERED = 300_000
 MAX_FOR_NEWCOMERS = 250_000
 
+# The bytes of a name that are assumed before the participants are known.
 USUAL_NAME = 16
 
 COUNTED = Size(12, 1)
@@ -58,26 +59,31 @@ class RunShape:
     """Steps of a round at most."""
 
     def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
-        """Return the bounds for members with such names, and this much more in a decision."""
+        """Return an upper bound for the run's largest message.
+
+        `name_lengths` has the bytes of each member's name, and `remembered` is further room that a decision needs. The
+        largest message has either a decision or the routes of a step, beside one member's report of its own work.
+        """
         lengths = list(name_lengths)
         members = (MEMBER + SIGNED_AVERAGE if self.liars else MEMBER) * len(lengths) + Size(NAMES * sum(lengths))
         counted = Size(3, 1) * (self.microbatches * self.stages) + Size(96, 2) * self.stages
         losses = Size()
-        own = COUNTED * (self.microbatches * self.interval)
+        own_report = COUNTED * (self.microbatches * self.interval)
         if self.interval > 1:
+            # With local steps, each member's work is a bitmap over the round, or is packed if that is smaller.
             work = Size(self.microbatches * self.interval // 8) * len(lengths)
             losses = Size(9, 1) * (self.interval + self.validation_microbatches)
-            packed_own = COUNTED * self.microbatches + PLAIN_WORK + losses
-            if (PACKED_WORK + packed_own).nbytes < (work + own).nbytes:  # else packing keeps within both
+            packed_report = COUNTED * self.microbatches + PLAIN_WORK + losses
+            if (PACKED_WORK + packed_report).nbytes < (work + own_report).nbytes:  # else packing keeps within both
                 work = PACKED_WORK
-                own = packed_own
+                own_report = packed_report
             counted = work + Size(80, 1) * len(lengths) + Size(96, 2) * self.stages + Size(18, 2) * self.interval
         decision = members + counted + PROFILE * min(len(lengths), MAX_PROFILES) + remembered
         # A row of a `RouteTable` has the microbatch, three numbers for its plan, the origin, and each stage's replica.
         row = Size(32 + 3 * self.stages, 5 + self.stages)
         routes = row * (self.microbatches + self.validation_microbatches) + Size(210, 3) * len(lengths)
         either = Size(max(decision.nbytes, routes.nbytes), max(decision.entries, routes.entries))
-        return FIXED + either + losses + own
+        return FIXED + either + losses + own_report
 
     def room_for_work(self, names: Iterable[str]) -> int:
         """Return the bytes that the packed work of a round may take with these members."""

@@ -71,7 +71,7 @@ class _Entries:
         return entry
 
     def decode(self, entry: bytes) -> Any:
-        """Each item has one encoding. With another, a roster would change its digest when it is encoded again."""
+        """Decode an entry. Refuse any encoding but the usual one, or re-encoding would change the roster's digest."""
         item = self._converter.unpack(unpack_untrusted(entry, strict_map_key=False), Budget())
         if self._encode(item) != entry:
             raise ValueError("an entry is encoded in another way")
@@ -92,10 +92,11 @@ class _Column:
         self.digest = blake3(data).digest() if data else b""
 
     def data(self) -> bytes:
-        """An empty field is left out, so that a later release can add fields."""
+        """Return the encoded field. An empty one gives no bytes, so that a later release can add fields."""
         return msgpack.packb((self.name, len(self.entries))) + b"".join(self.entries) if self.entries else b""
 
     def edit_from(self, before: _Column) -> Edit:
+        """Return the edit that turns `before` into this column. If the order has changed, it replaces all entries."""
         old = set(before.entries)
         new = set(self.entries)
         stay = [entry for entry in before.entries if entry in new]
@@ -105,6 +106,7 @@ class _Column:
         return Edit(dropped, {place: entry for place, entry in enumerate(self.entries) if entry not in old})
 
     def edited(self, edit: Edit) -> _Column:
+        """Return a copy with an edit applied. Raises one of `UNREADABLE` if the edit does not fit."""
         form = self.form
         entries = list(self.entries)
         value: Any = dict(self.value) if form.is_dict else list(self.value)
@@ -136,12 +138,12 @@ class _Column:
 
 
 class Roster:
-    """The values of those fields, which are not changed. Rosters share the fields in which they are equal."""
+    """An immutable set of a decision's roster fields. Rosters share the fields in which they are equal."""
 
     def __init__(self, columns: Iterable[_Column]) -> None:
         self._columns = {column.name: column for column in columns}
         self._change: RosterChange | None = None
-        """The last one that was made or applied to get this roster."""
+        """A cache of the last change that was computed or applied to get this roster."""
 
     @classmethod
     def empty(cls, owner: type[Any], names: Iterable[str]) -> Roster:
@@ -152,7 +154,7 @@ class Roster:
 
     @cached_property
     def digest(self) -> bytes:
-        """Stands for the roster in the head of a decision."""
+        """The hash that represents the roster in the head of a decision."""
         return blake3(b"".join(column.digest for column in self._columns.values())).digest()
 
     @cached_property
@@ -169,7 +171,7 @@ class Roster:
         return {name: column.value for name, column in self._columns.items()}
 
     def each(self, name: str, attribute: str) -> tuple[Any, ...]:
-        """Return an attribute of each item of a tuple. It is kept, also through changes."""
+        """Return an attribute of each item of a tuple field. The result is cached, and updated by edits."""
         column = self._columns[name]
         if attribute not in column.attributes:
             column.attributes[attribute] = tuple(map(attrgetter(attribute), column.value))
@@ -219,7 +221,7 @@ class Roster:
         return Roster({**self._columns, **edited}.values())
 
     def data(self) -> bytes:
-        """Return all of it as bytes."""
+        """Return the whole roster as bytes, which `read` decodes."""
         return b"".join(column.data() for column in self._columns.values())
 
     def read(self, data: bytes) -> Roster:

@@ -1,4 +1,9 @@
-"""What a record says about a flowing round so that one process can compute it again."""
+"""The trace of a flowing round: what a commit record needs so that one process can compute the round again.
+
+A *flowing* round is an open run's round of local steps, in which microbatches of neighbouring steps overlap and lost
+ones are dropped. Its result therefore depends on which passes were computed, on their timing relative to the replicas'
+inner (local) optimizer steps, and on whose contributions were averaged.
+"""
 
 from __future__ import annotations
 

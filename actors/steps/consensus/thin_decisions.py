@@ -1,6 +1,9 @@
-"""A decision as it travels and is stored. Pure functions.
+"""Converts a decision to and from the thin form in which it travels and is stored. Pure functions.
 
-That is its head, with the change of its roster, and with its details where they are needed.
+A large run's decision is mostly its roster (members, assignments) and its details (each member's work). The *head* has
+only their digests. `thinned` makes the thin form, and a receiver calls `roster_for` and then `restored`.
+
+The thin form is the head, with the change of the roster, and with the details where they are needed.
 """
 
 from __future__ import annotations
