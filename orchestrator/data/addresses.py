@@ -16,7 +16,7 @@ _HUB_PAGE = re.compile(
 
 
 def is_off_this_machine(source: str) -> bool:
-    """Whether reading a source opens none of the user's files."""
+    """Whether reading a source opens none of the user's files. A URL chained with `::` might, so it does not count."""
     return source in NAMED_SOURCES or (bool(_NETWORK_SCHEMES.match(source)) and "::" not in source)
 
 

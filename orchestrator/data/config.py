@@ -119,7 +119,7 @@ class DataSettings:
     @property
     def is_live(self) -> bool:
         """Whether the rows come while the run trains. Any other custom source is replaced by its file before that."""
-        return any(source.startswith(PART) for source in (self.source, *(one.source for one in self.mix)))
+        return any(source.startswith(PART) for source in (self.source, *(part.source for part in self.mix)))
 
     @property
     def is_here(self) -> bool:
@@ -131,7 +131,7 @@ class DataSettings:
         """The setting that names the data, with its value, for messages."""
         if not self.mix or self.source == NO_CORPUS:
             return f"data.source={self.source}"
-        return f"data.mix=[{', '.join(one.source for one in self.mix)}]"
+        return f"data.mix=[{', '.join(part.source for part in self.mix)}]"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,7 +173,9 @@ class DataConfig(CorpusFacts, DataSettings):
     @property
     def joins_rows(self) -> bool:
         """Whether rows of token ids are joined if they can be."""
-        return self.shuffle and not self.packing if self.join_rows is None else self.join_rows
+        if self.join_rows is None:
+            return self.shuffle and not self.packing
+        return self.join_rows
 
     def unpacked(self) -> DataConfig:
         """Return the settings that give the same rows without packing them."""
@@ -183,8 +185,8 @@ class DataConfig(CorpusFacts, DataSettings):
         """Return the settings of each of `ordinary` and then of `replay`, as if it were the only source."""
         plain = dataclasses.replace(self, mix=[], validation="", ordinary=[], replay="")
         shipped = dataclasses.replace(plain, field=DataConfig.field, encoding="", format="auto")
-        found = [dataclasses.replace(shipped, source=name) for name in self.ordinary]
-        return [*found, dataclasses.replace(plain, source=self.replay)] if self.replay else found
+        sources = [dataclasses.replace(shipped, source=name) for name in self.ordinary]
+        return [*sources, dataclasses.replace(plain, source=self.replay)] if self.replay else sources
 
     def all_sources(self) -> list[DataConfig]:
         """Return the settings of each source, of `lesson_sources`, and last of `validation`."""
@@ -195,16 +197,16 @@ class DataConfig(CorpusFacts, DataSettings):
         """Return the settings of each source as if it were the only one, with its weight."""
         if not self.mix or self.source == NO_CORPUS:
             return [(self, 1.0)]
-        fields = (self.field if one.field is None else one.field for one in self.mix)
+        fields = (self.field if part.field is None else part.field for part in self.mix)
         return [
-            (dataclasses.replace(self, source=one.source, field=field, mix=[]), one.weight)
-            for one, field in zip(self.mix, fields, strict=True)
+            (dataclasses.replace(self, source=part.source, field=field, mix=[]), part.weight)
+            for part, field in zip(self.mix, fields, strict=True)
         ]
 
     def with_sources(self, changed: Callable[[DataConfig], str]) -> DataConfig:
         """Return the settings with another name for each source. `changed` gets the settings of `sources`."""
-        names = [changed(one) for one, _ in self.sources()]
+        names = [changed(source) for source, _ in self.sources()]
         if not self.mix or self.source == NO_CORPUS:
             return dataclasses.replace(self, source=names[0])
-        mix = [dataclasses.replace(one, source=name) for one, name in zip(self.mix, names, strict=True)]
+        mix = [dataclasses.replace(part, source=name) for part, name in zip(self.mix, names, strict=True)]
         return dataclasses.replace(self, mix=mix)

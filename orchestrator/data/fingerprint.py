@@ -15,11 +15,12 @@ from collections.abc import Sequence
 from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
 
+# The positions at which the documents' part and the tokens' part of a fingerprint end.
 _DOCUMENTS = 16
 _TOKENS = 24
 _OF_MANIFEST = "m"
-"""The first character of such a fingerprint. It is no hexadecimal digit, so no source whose blocks are not checked can
-have it: a manifest of format 1 merely states its fingerprint."""
+"""The first character of a fingerprint that comes from a manifest. It is no hexadecimal digit, so no source whose
+blocks are not checked can have it: a manifest of format 1 merely states its fingerprint."""
 
 
 def manifest_fingerprint(manifest: str) -> str:
@@ -44,14 +45,14 @@ def data_fingerprint(corpus: str, seq_len: int, holdout: float) -> str:
 
 def mixed_fingerprint(parts: Sequence[tuple[str, str]]) -> str:
     """Return the fingerprint of a mix from the share and the fingerprint of each source."""
-    documents = digest(*sorted(one[:_DOCUMENTS] for _, one in parts))
-    tokens = digest(*sorted(one[:_TOKENS] for _, one in parts))
+    documents = digest(*sorted(fingerprint[:_DOCUMENTS] for _, fingerprint in parts))
+    tokens = digest(*sorted(fingerprint[:_TOKENS] for _, fingerprint in parts))
     return corpus_fingerprint(documents, tokens) + digest(*map(" ".join, parts))[:8]
 
 
 def lesson_fingerprint(corpora: Sequence[str], form: str) -> str:
     """Return the fingerprint of a lesson from those of its corpora, in their order, and from its other settings."""
-    documents = digest(*(one[:_DOCUMENTS] for one in corpora))
+    documents = digest(*(corpus[:_DOCUMENTS] for corpus in corpora))
     return corpus_fingerprint(documents, digest(*corpora)) + digest("lesson", form)[:8]
 
 
@@ -125,12 +126,13 @@ def holds_out(fingerprint: str, seq_len: int, holdout: float) -> bool:
 
 
 def was_validated_on(fingerprint: str, seq_len: int, corpus: str) -> bool:
-    """Whether the data of one source with this fingerprint had the corpus with that one as `data.validation`."""
+    """Whether a single source with this fingerprint had as `data.validation` the corpus of fingerprint `corpus`."""
     trained = data_fingerprint(fingerprint[:_TOKENS], seq_len, 0.0)
     held_out = data_fingerprint(corpus, seq_len, 0.0)
-    return any(with_validation(one, held_out) == fingerprint for one in _arrangements(trained))
+    return any(with_validation(arranged, held_out) == fingerprint for arranged in _arrangements(trained))
 
 
 def live_fingerprint(data: DataConfig, tokenizer: str, seq_len: int) -> str:
-    """Return what stands for the rows of a live source in tickets and checkpoints: only its name is known."""
+    """Return the fingerprint of a live source for tickets and checkpoints. No row is known yet, so it hashes the
+    name."""
     return data_fingerprint(corpus_fingerprint(digest(data.source), digest(data.source, tokenizer)), seq_len, 0.0)

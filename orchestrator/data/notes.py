@@ -1,4 +1,8 @@
-"""Counts what reading a corpus has taken, left out or changed, so that the start of a run can say it."""
+"""Counts what reading a corpus has taken, left out or changed, so that the start of a run can report it.
+
+Readers and tokenizers add to one `Notes` object as they go. A *topic* is what is counted, such as skipped rows, and a
+*kind* subdivides it, such as the reason for skipping. `row_lines.py` turns the topics about rows into sentences.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ _QUERY = re.compile(r"\?[\w.-]+=[^\s,]*")
 
 
 def _without_secret(example: str) -> str:
-    """Examples are cached and printed. Of a URL they may have only the last name, with its query."""
+    """Remove credentials and URL queries from an example, since examples are cached and printed.
+
+    An example may have only the last name of a URL with its query, so queries are removed wherever they stand.
+    """
     return _QUERY.sub("", without_credentials(example)) if "?" in example or "@" in example else example
 
 
@@ -86,7 +93,7 @@ class Notes:
     """Can be stored as JSON."""
 
     def add(self, topic: Topic, kind: str = "", example: str = "", number: int = 1) -> None:
-        """Count something."""
+        """Add `number` to the count of a topic and kind, and keep the example if it is among the first."""
         if number:
             self._add(topic.value, kind, number, [example])
 

@@ -1,4 +1,8 @@
-"""Says what became of the parts of rows that the model does not learn as the file has them."""
+"""Formats the `Notes` about rows as sentences for the user, such as "Ignored keys: ...".
+
+They say what became of the parts of rows that the model does not learn as the file has them. The start of a run prints
+them, and the error about too few conversations quotes the first.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +31,10 @@ def row_lines(notes: Notes) -> Iterator[str]:
     if keys := _listed(notes, Topic.IGNORED):
         yield f"Ignored keys: {keys}."
     for column, number, places in notes.of(Topic.UNREAD):
+        hint = " Labels of -100 also leave tokens out." if "mask" in column else ""
         yield (
             f"Warning: the column '{column}' has no effect, in {_rows(number)} ({places[0]}). To use it, write a loss "
-            f"with the argument `{column}`, and name that in train.loss."
-            + " Labels of -100 also leave tokens out."
-            * ("mask" in column)
+            f"with the argument `{column}`, and name that in train.loss.{hint}"
         )
     for _, _, places in notes.of(Topic.BESIDE_TEXT):
         yield (

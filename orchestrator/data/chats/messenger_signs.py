@@ -64,7 +64,7 @@ def without_direction_marks(text: str) -> str:
 def stamp_of(line: str) -> re.Match[str] | None:
     """Return the date and time with which a line of WhatsApp begins; None if it continues a message."""
     plain = without_direction_marks(line[:120])
-    return next((found for pattern in _STAMPS if (found := pattern.match(plain))), None)
+    return next((stamp for pattern in _STAMPS if (stamp := pattern.match(plain))), None)
 
 
 def begins_with_stamp(text: str) -> bool:
@@ -75,7 +75,7 @@ def begins_with_stamp(text: str) -> bool:
 def has_messages(beginning: str) -> bool:
     """Whether any line of a text is like a message."""
     stamps = filter(None, map(stamp_of, beginning.splitlines()[:_EXAMINED_LINES]))
-    return any(SENDER.match(one.string, one.end()) for one in stamps)
+    return any(SENDER.match(stamp.string, stamp.end()) for stamp in stamps)
 
 
 def is_whatsapp(beginning: str, name: str) -> bool:
@@ -83,12 +83,22 @@ def is_whatsapp(beginning: str, name: str) -> bool:
     if not begins_with_stamp(beginning):
         return False
     stamps = list(filter(None, map(stamp_of, beginning.splitlines()[:_EXAMINED_LINES])))
-    said = [(found[1], one.string[found.end() :]) for one in stamps if (found := SENDER.match(one.string, one.end()))]
-    if not said:
+    messages = [
+        (sender[1], stamp.string[sender.end() :])
+        for stamp in stamps
+        if (sender := SENDER.match(stamp.string, stamp.end()))
+    ]
+    if not messages:
         return False
-    if _NAMED_SO.search(name) or f": {NOTICE_MARK}" in beginning or any(text == "<Media omitted>" for _, text in said):
+    if (
+        _NAMED_SO.search(name)
+        or f": {NOTICE_MARK}" in beginning
+        or any(text == "<Media omitted>" for _, text in messages)
+    ):
         return True
-    senders = {sender for sender, _ in said}
-    is_exact = all(", " in one[0] and bool(one["second"]) == one[0].startswith("[") for one in stamps)
-    is_talk = 1 < len(senders) < len(said) and 2 * len(said) > len(stamps)
+    # Without such a sure sign, require WhatsApp's exact stamps (seconds if and only if in brackets), and a dialogue:
+    # several senders, one of whom writes again, and a sender after most stamps.
+    senders = {sender for sender, _ in messages}
+    is_exact = all(", " in stamp[0] and bool(stamp["second"]) == stamp[0].startswith("[") for stamp in stamps)
+    is_talk = 1 < len(senders) < len(messages) and 2 * len(messages) > len(stamps)
     return is_exact and is_talk and not any(map(_LIKE_A_LOG.fullmatch, senders))

@@ -1,4 +1,8 @@
-"""The ways in which earlier releases have read or hashed the same data. A run's fingerprint shows which one it had."""
+"""Reopens data as an earlier release has read or hashed it, so that a stored run keeps its tokens.
+
+`OpenTokens.open` comes here when the data has another fingerprint than the run has recorded. Each earlier reading that
+could apply is tried, and the one that gives the recorded fingerprint is used.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ FURTHER_QUESTION_AND_ANSWER = (
     *(("input", "output"), ("input", "response"), ("input", "target"), ("inputs", "targets"), ("problem", "solution")),
     *(("user", "assistant"), ("human", "assistant"), ("questions", "answers"), ("input_text", "output_text")),
 )
-"""These make a conversation only of a row that does not have `data.field`."""
+"""Further fields of a question and its answer. They make a conversation only of a row that lacks `data.field`."""
 INPUTS = ("input", "context")
 SYSTEM = ("system", "system_prompt")
 TOOLS = ("tools", "functions")
@@ -47,7 +47,7 @@ LEARNS = frozenset(
         "step_loss_mask",
     ]
 )
-"""These keys say with a false value or 0 that something is not to be learned."""
+"""The keys whose false value or 0 says that a turn or row is not to be learned."""
 SKIPS = frozenset(("mask", "masked"))
 """The keys whose true value says that a turn is not learned."""
 MEDIA = frozenset(
@@ -70,12 +70,13 @@ IS_PREFERENCE = "is preference data"
 
 
 def turns_in(value: object) -> list[Any] | None:
-    """Return the list that a value is, or that a table's cell has, if it has turns."""
-    found = parsed_list(value)
-    if not isinstance(found, list):
+    """Return the list of turns in a value, which may be a table's cell with a printed list; None if it has none."""
+    items = parsed_list(value)
+    if not isinstance(items, list):
         return None
-    keys = (one.keys() for one in found if isinstance(one, Mapping))
-    return found if any({"role", "content"} <= each or {"from", "value"} <= each for each in keys) else None
+    key_sets = (item.keys() for item in items if isinstance(item, Mapping))
+    has_turn = any({"role", "content"} <= keys or {"from", "value"} <= keys for keys in key_sets)
+    return items if has_turn else None
 
 
 def field_name(name: Any) -> Any:

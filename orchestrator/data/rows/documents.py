@@ -1,6 +1,9 @@
 """The kinds of documents that a corpus yields: texts, conversations, and rows with columns or token ids.
 
 Legend: L the tokens of a row, K the numbers that a column has for each token.
+
+A *column* is a named number, or a number for each token, that a custom loss asks for, such as a row's weight. A token
+*counts* if the loss is computed on it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ Values = Mapping[str, Numbers]
 """A row's columns by name. Each has the shape [], [L] or [L, K]."""
 Turn = dict[str, Any]
 Remarks = set[tuple[Topic, str]]
-"""What the start should say about a row, as topics and kinds of `Notes`."""
+"""What the start of a run should report about a row, as topics and kinds of `Notes`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,7 +45,7 @@ class TokenRow:
 
 @dataclass(frozen=True, eq=False)
 class TextRow:
-    """A text with columns. It is a sample of its own, so that they belong to all of its tokens and to no others."""
+    """A text with columns. It is a sample of its own, so that the columns apply to its tokens and to no others."""
 
     text: bytes
     place: str
@@ -68,7 +71,7 @@ class Conversation:
     variables: dict[str, Any] | None = None
     """The row's `chat_template_kwargs`."""
     remarks: frozenset[tuple[Topic, str]] = frozenset()
-    """What the start should say about the row."""
+    """What the start of a run should report about the row."""
     is_written: bool = False
     """Whether the contents, one after the other, are what a chat template has written."""
     columns: Values = field(default_factory=dict, compare=False)

@@ -9,10 +9,12 @@ PICTURES = "embedded pictures"
 _DIGIT = rb"[A-Za-z0-9+/]"
 _WRAPPED = rb"%b{0,76}+(?:\r?\n%b{60,76}+(?!%b))++(?:\r?\n%b{1,76}+(?=[=\r\n\"')>]|\Z))?" % ((_DIGIT,) * 4)
 _CONTENT = rb"(?:%b|%b{64,}+)={0,2}" % (_WRAPPED, _DIGIT)
-"""A shorter one is rather an example in a text about such addresses."""
+"""Base64 in wrapped lines, or at least 64 digits in one. Anything shorter is more likely an example in a text about
+`data:` addresses."""
 _ADDRESS = rb"data:[\w.+-]{1,40}/[\w.+;=-]{1,120}?;base64," + _CONTENT
 _SIGNATURES = (b"iVBORw0KGgo", b"/9j/4", b"R0lGOD")
 """PNG, JPEG and GIF, which notebooks and mails have without an address."""
+# One alternative a line: a Markdown image, an HTML image, a Markdown link definition, and a bare address or picture.
 _PICTURE = re.compile(
     rb"!\[(?P<words>[^\[\]\n]{0,300}+)\]\(<?%b(?:>?(?: \"[^\"\n]*+\")?\)|\n?\Z)" % _ADDRESS
     + rb"|<img\b[^<>]{0,500}?%b(?:[^<>]{0,500}+>|\Z)" % _ADDRESS
@@ -33,11 +35,11 @@ def without_pictures(text: bytes) -> tuple[bytes, int]:
     """Return a text with only the description of each picture, and their number."""
     if not may_have_pictures(text):
         return text, 0
-    return _PICTURE.subn(lambda found: found["words"] or b"", text)
+    return _PICTURE.subn(lambda picture: picture["words"] or b"", text)
 
 
 class PictureFilter:
-    """Does the same for the documents into which one large file is divided, perhaps inside a picture."""
+    """Applies `without_pictures` to the consecutive documents of one large file, whose cuts may lie in a picture."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -48,5 +50,6 @@ class PictureFilter:
         rest = _REST.sub(b"", document, count=1) if self._is_inside else document
         plain, count = without_pictures(rest)
         self.count += count
+        # The next document begins inside a picture if this one ended in base64 that has been removed.
         self._is_inside = bool(_OPEN_END.search(document[-61:])) and not _OPEN_END.search(plain[-61:])
         return plain

@@ -1,4 +1,4 @@
-"""The values of a row that say nothing: empty cells, and the nulls with which Arrow fills the keys that a row lacks."""
+"""Recognises and removes a row's empty values: blank cells, and the nulls with which Arrow fills missing keys."""
 
 from __future__ import annotations
 
@@ -31,15 +31,18 @@ def ignored(thing: Mapping[Any, Any], read: set[Any], of: str = "") -> Remarks:
 def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
     """Return a value without the keys, at any depth, that are null, apart from those to `keep`."""
     if isinstance(value, Mapping):
-        return {key: without_nulls(one, keep) for key, one in value.items() if one is not None or key in keep}
-    return [without_nulls(one, keep) for one in value] if isinstance(value, list) else value
+        return {key: without_nulls(item, keep) for key, item in value.items() if item is not None or key in keep}
+    return [without_nulls(item, keep) for item in value] if isinstance(value, list) else value
 
 
 def without_filled_keys(value: Any) -> Any:
-    """Return a row of Parquet or of a data set without the nulls by which each call has the keys of all calls."""
+    """Remove the nulls that Arrow has added to the arguments of tools in a row of Parquet or of a dataset.
+
+    Arrow gives all objects of a column the same keys, so each call has the keys of all other calls, as nulls.
+    """
     if isinstance(value, Mapping):
         inner = (*ARGUMENT_KEYS, *SCHEMA_KEYS, "chat_template_kwargs")
-        return {key: (without_nulls if key in inner else without_filled_keys)(one) for key, one in value.items()}
+        return {key: (without_nulls if key in inner else without_filled_keys)(item) for key, item in value.items()}
     if not isinstance(value, list) or (value and isinstance(value[0], int | float)):  # token ids are many
         return value
     return list(map(without_filled_keys, value))

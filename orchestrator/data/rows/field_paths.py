@@ -1,4 +1,4 @@
-"""What `data.field` may also name: a field inside another, `a.b`, and a question with its answer, `a,b`."""
+"""Looks up `data.field` in a row. It may name a field, a nested field (`a.b`), or a question and answer (`a,b`)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def matching_names(names: Collection[Any], field: str) -> list[str]:
 def roots_of(names: Collection[Any], field: str) -> list[str]:
     """Return the fields of a row with which the one or two paths of `field` begin; none unless it has them all."""
     paths = field.split(",", 1)
-    found = [matching_names(names, path) or matching_names(names, path.partition(".")[0]) for path in paths]
-    return [one[0] for one in found] if all(found) else []
+    matches = [matching_names(names, path) or matching_names(names, path.partition(".")[0]) for path in paths]
+    return [candidates[0] for candidates in matches] if all(matches) else []
 
 
 def value_at(value: Any, path: str) -> Any:
@@ -31,7 +31,7 @@ def value_at(value: Any, path: str) -> Any:
     value = parsed(value)
     (first, _, rest) = path.partition(".")
     if isinstance(value, list):
-        value = {str(number): one for number, one in enumerate(value)} or None
+        value = {str(number): item for number, item in enumerate(value)} or None
     if not isinstance(value, Mapping):
         return None if value is None or value == "" else MISSING
     if names := matching_names(value, path):
@@ -41,7 +41,9 @@ def value_at(value: Any, path: str) -> Any:
 
 def paths_to(row: object, wanted: Collection[str], before: str = "") -> Iterator[str]:
     """Yield the paths of the fields inside other fields that have one of the `wanted` names."""
-    for name, value in row.items() if isinstance(row, Mapping) and before.count(".") < _SEARCHED_LEVELS else ():
+    if not isinstance(row, Mapping) or before.count(".") >= _SEARCHED_LEVELS:
+        return
+    for name, value in row.items():
         if before and name in wanted and isinstance(value, str | list):
             yield f"{before}{name}"
         yield from paths_to(value, wanted, f"{before}{name}.")

@@ -1,4 +1,9 @@
-"""The numbers in a row: `input_ids` with `labels` and `attention_mask`, and the columns that a loss asks for."""
+"""Reads and checks the numbers in a row: `input_ids`, `labels`, `attention_mask` and the columns of a loss.
+
+`rows.py` calls it for data that is already tokenised, and for the further columns that a custom loss asks for, such as
+weights. A cell may be a list, an array, a tensor, or a list printed as text. Padding is removed, and a token with a
+negative label is stored as `~id` (that is, -id - 1), which leaves it out of the loss.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ _FLOAT32_LIMIT = 2.0**128 - 2.0**103
 """The least number that is rounded to infinity."""
 _PLAIN = frozenset((list, int, float))
 _BETWEEN_PRINTED = re.compile(r"(?<=[\w.\]])\s+(?=[\w.+\[-])")
-"""NumPy prints no commas, and that is how pandas and `datasets` write a list into a table."""
+"""Matches the spaces where commas belong: pandas and `datasets` write lists into tables as NumPy prints them."""
 
 
 def token_row(
@@ -93,13 +98,13 @@ def row_values(row: Mapping[Any, Any], place: str, columns: Sequence[str], *, is
 
 def unread_weights(row: Mapping[Any, Any], columns: Sequence[str]) -> list[str]:
     """Return the columns of `WEIGHTS` that have another number than 1 in this row, and are not among `columns`."""
-    found = []
+    unread = []
     for key, name in _unasked_weights(tuple(row), tuple(columns)):
-        with suppress(DataError):  # then it means something else
+        with suppress(DataError):  # a cell without numbers is no weight
             numbers = _numbers(row[key], name, "", is_table=True)
             if numbers is not None and (numbers != 1).any():
-                found.append(name)
-    return found
+                unread.append(name)
+    return unread
 
 
 @lru_cache(maxsize=4)  # the rows of a file mostly have the same fields
@@ -113,6 +118,7 @@ def extremes(numbers: Numbers) -> tuple[Any, Any]:
 
 
 def _key(row: Mapping[Any, Any], name: str) -> str | None:
+    """Return the row's key for a column, which may differ in letter case or spaces; None if it has none."""
     return name if name in row else _spelled_otherwise(tuple(row), name)
 
 
@@ -188,9 +194,12 @@ def _unpadded(row: Mapping[Any, Any], length: int, place: str, is_table: bool) -
 
 
 def _labelled(ids: Numbers, labels: Numbers, place: str) -> Numbers:
+    """Return the ids with `~id` where the label is negative. Raises DataError if another label differs from its id."""
     is_left_out = labels < 0
+    # A label is right if it either equals its id or is negative.
     is_wrong = (labels != ids) ^ is_left_out
-    if is_wrong[first := int(is_wrong.argmax())]:
+    first = int(is_wrong.argmax())
+    if is_wrong[first]:
         raise DataError(
             f"{place} has the label {labels[first]} for its token {first + 1}, whose id is {ids[first]}; a label is "
             f"that id or {NO_LABEL}, and is not shifted, as for transformers' Trainer."

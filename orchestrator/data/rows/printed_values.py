@@ -27,9 +27,15 @@ def printed_value(text: str) -> object:
         if token["unread"] or text.startswith("...", token.start()):
             raise ValueError("a part of the text would not be read")
         parts.append(text[end : token.start()])
+        # Only white space separates two items here, so insert the comma that numpy has left out.
         if ends_item and token.start() > end and (token["string"] or token["array"] or token[0] in ("{", "[")):
             parts.append(",")
-        parts.append("(" if token["array"] else "" if token["dtype"] else token[0])
+        if token["array"]:
+            parts.append("(")
+        elif token["dtype"]:
+            parts.append("")
+        else:
+            parts.append(token[0])
         ends_item = bool(token["string"]) or token[0] in ("}", "]", ")")
         end = token.end()
     with warnings.catch_warnings(action="ignore"):  # Python warns about odd escapes in users' text

@@ -1,6 +1,10 @@
 """Finds the document in a row of JSON, a table or a dataset: the text in one field, a conversation, or token ids.
 
 Conversations, preference pairs and exported chats are only recognised here. An extension reads each of these kinds.
+
+The readers of files call `documents_in` or `table_documents` for each row. In them, `field` is `data.field`, `place`
+names the file and row for errors, `columns` are the further numbers that a custom loss asks for, and `notes` counts
+what is skipped or ignored, for the report at the start of a run.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def has_document(names: Collection[Any], field: str) -> bool:
 
 
 def _has_words(names: Collection[Any], field: str) -> bool:
+    """Whether rows with these fields have a text or a conversation."""
     return bool(matching_names(names, field) or roots_of(names, field)) or has_conversation(list(names))
 
 
@@ -109,7 +114,7 @@ def documents_in(
 
 
 def _without(row: object, columns: Sequence[str], field: str) -> object:
-    """Return a row without the loss's columns. It is then for the loss to say what a `weight` or `label` of 0 means."""
+    """Return a row without the loss's columns, so that only the loss interprets a `weight` or `label` of 0."""
     if not columns or not isinstance(row, Mapping):
         return row
     asked = {key for name in columns for key in matching_names(row, name)} - _OF_TURNS - {field}
@@ -124,14 +129,15 @@ def _note_weights(row: Mapping[Any, Any], place: str, notes: Notes, columns: Seq
 def _ids_in(
     row: Mapping[Any, Any], place: str, notes: Notes, is_table: bool, columns: Sequence[str]
 ) -> Iterator[Document]:
-    found = token_row(row, place, columns, is_table=is_table)
-    if found is None:
+    """Yield a row's token ids, and note the keys that are ignored. A row without ids is counted as skipped."""
+    tokens = token_row(row, place, columns, is_table=is_table)
+    if tokens is None:
         notes.add(Topic.SKIPPED, "without token ids", os.path.basename(place))
         return
     if len(read := _id_columns(tuple(row), tuple(columns))) < len(row):
         notes.add_all(ignored(row, set(read)), os.path.basename(place))
         _note_weights(row, place, notes, columns)
-    yield found
+    yield tokens
 
 
 @lru_cache(maxsize=4)
@@ -197,10 +203,11 @@ def table_documents(
     has_ids = reads_ids(names, field)
     read = list(_id_columns(tuple(names), tuple(columns))) if has_ids else matching_names(names, field)
     if not has_ids and (not read or not FIELDS.isdisjoint(map(field_name, names))):
-        read = list(names)  # the start names the keys that are ignored
+        read = list(names)  # all of them, so that the start of the run can name the keys that are ignored
     read += [name for name in names if name.strip().lower() in WEIGHTS]
     read += [key for name in columns for key in matching_names(names, name)]
-    # Notes and errors name the other columns, which may be too large to be read for that.
+    # Columns that are not read get a placeholder, so that notes and errors can name them. Their values may be too large
+    # to read only for that.
     unread = {name: True for name in names if name not in read and (has_ids or columns or name == IDS)}
     for place, row in rows(list(dict.fromkeys(read))):
         if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
@@ -213,6 +220,7 @@ def table_documents(
 
 
 def _pair(row: object, place: str, is_table: bool) -> tuple[Document, ...]:
+    """Return the two conversations of a preference pair, or one empty document if the row is blank or null."""
     if row is None or (isinstance(row, Mapping) and _is_blank(row)):
         return (b"",)
     try:
@@ -246,6 +254,7 @@ def document_in(row: object, field: str, place: str) -> Document:
     names = matching_names(row, field)
     if len(names) == 1 and names != [field]:
         return document_in(row, names[0], place)
+    # Before giving up, look for a text or for turns nested in another field, so that the error can name the path.
     if not isinstance(row.get(field), str | list) and (field not in row or isinstance(row[field], Mapping)):
         wanted = (field, *USUAL_FIELDS, "messages", "conversations")
         if (
@@ -276,14 +285,14 @@ def _at_paths(row: Mapping[Any, Any], field: str, place: str) -> Document:
         if value is MISSING:
             raise no_field(place, path.strip(), list(row))
     roots = roots_of(row, field)
-    beside = {name: one for name, one in row.items() if field_name(name) in BESIDE_TURNS and name not in roots}
+    beside = {name: cell for name, cell in row.items() if field_name(name) in BESIDE_TURNS and name not in roots}
     chosen = dict(zip(("prompt", "completion"), values, strict=False)) if len(paths) > 1 else {field: values[0]}
     if len(paths) == 1 and isinstance(parent := value_at(row, field.rpartition(".")[0]), Mapping):
-        beside |= {name: one for name, one in parent.items() if name in BESIDE_TURNS}
-    found = document_in(beside | chosen, "" if len(paths) > 1 else field, place)
-    if isinstance(found, Conversation):
-        return replace(found, remarks=found.remarks | ignored(row, {*roots, *beside}))
-    return found
+        beside |= {name: cell for name, cell in parent.items() if name in BESIDE_TURNS}
+    document = document_in(beside | chosen, "" if len(paths) > 1 else field, place)
+    if isinstance(document, Conversation):
+        return replace(document, remarks=document.remarks | ignored(row, {*roots, *beside}))
+    return document
 
 
 def _is_blank(row: Mapping[Any, object]) -> bool:
@@ -299,14 +308,14 @@ def text_in(row: object, field: str, place: str) -> bytes:
         return text.encode("utf-8", "replace")
     if text is None or text != text:  # pandas writes NaN for an empty cell
         return b""
-    mend = "set data.field to a field with text, or repair the row"
+    advice = "set data.field to a field with text, or repair the row"
     if isinstance(text, list) and text and isinstance(text[0], int):
-        mend = f"if these are token ids, name the field '{IDS}'"
+        advice = f"if these are token ids, name the field '{IDS}'"
     elif isinstance(text, list):
-        mend = "join its parts into one text, or write each as a turn with 'role' and 'content'"
+        advice = "join its parts into one text, or write each as a turn with 'role' and 'content'"
     elif isinstance(text, Mapping) and all(str(key).isdigit() for key in text):
-        mend = "if pandas has written it, use to_json(orient='records')"
-    raise DataError(f"{place} has no text in the field '{field}', but {_kind(text)}; {mend}.")
+        advice = "if pandas has written it, use to_json(orient='records')"
+    raise DataError(f"{place} has no text in the field '{field}', but {_kind(text)}; {advice}.")
 
 
 def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> DataError:
@@ -318,23 +327,26 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
     listed = sorted(map(str, names))
     shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
     known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""
-    usual = next((name for one in USUAL_FIELDS for name in matching_names(listed, one) if name != field), "")
+    usual = next(
+        (name for candidate in USUAL_FIELDS for name in matching_names(listed, candidate) if name != field), ""
+    )
     if usual:
-        mend = f"set data.field={usual.strip()}"
+        advice = f"set data.field={usual.strip()}"
     elif _OF_TURNS & set(listed):
-        mend = (
+        advice = (
             "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output, "
             "or name the fields of question and answer in it, with a comma between"
         )
     else:
-        mend = f"set data.field{more}, or leave it out"
+        advice = f"set data.field{more}, or leave it out"
     is_numbered = any(_NUMBERING.fullmatch(name) for name in listed)
+    # Two fields, neither of which is an id or a label, are probably a question and its answer.
     if len(names) == 2 and not is_numbered and all(str(name) in shown and "," not in str(name) for name in names):
         both = shlex.quote("data.field=" + ",".join(map(str, names)))
-        mend = f"{mend.partition(', or name the fields')[0]} ({both} reads them as a question and its answer)"
-    elif len(listed) > 1 and not usual and "comma" not in mend:
-        mend += " (two names with a comma between them are a question and its answer)"
-    return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
+        advice = f"{advice.partition(', or name the fields')[0]} ({both} reads them as a question and its answer)"
+    elif len(listed) > 1 and not usual and "comma" not in advice:
+        advice += " (two names with a comma between them are a question and its answer)"
+    return DataError(f"{place} has no text in the field '{field}'{known}; {advice}.")
 
 
 def _kind(value: object) -> str:

@@ -1,5 +1,8 @@
 """Divides conversations into training and validation samples. One conversation is one sample, unless they are packed.
 
+A token *counts* if the loss is computed on it, as on the assistant's answers. A sample has T + 1 tokens, where T is
+`seq_len`: longer conversations are cut, and shorter ones padded.
+
 Rows of token ids, and texts with columns, are treated as conversations are.
 
 The held-out ones depend on their number and the share, but not on the run's seed, as with windows.
@@ -26,15 +29,15 @@ class ConversationCounts:
     """What became of the conversations of a corpus."""
 
     cut: int
-    """Longer than a sample; their beginning is used."""
+    """Conversations that are longer than a sample. Only their beginning is used."""
     beyond: int
-    """Left out, because their first answer begins after the end of a sample."""
+    """Conversations that are left out, because their first answer begins after the end of a sample."""
     unanswered: int
-    """Left out, because they have no answer."""
+    """Conversations that are left out, because they have no answer."""
     longest: int
     """Tokens of the longest one."""
     idle: int = 0
-    """Without a token that counts, and kept only because of `data.shuffle=false`."""
+    """Conversations without a token that counts, which are kept only because of `data.shuffle=false`."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,7 @@ class ConversationSamples:
     trained: Numbers
     """First token and length of each conversation to train on, shape [train, 2]."""
     held: Numbers
-    """The same of the held-out ones, shape [validation, 2]."""
+    """First token and length of each held-out conversation, shape [validation, 2]."""
     counts: ConversationCounts
 
     @property

@@ -1,4 +1,10 @@
-"""The microbatches of one corpus and of a mix: (step, index) -> token ids."""
+"""Maps the number of a sample to its token ids, for one corpus (`CorpusTokens`) or a weighted mix (`MixedTokens`).
+
+`source.py` builds these objects, and a participant that has the data asks them for microbatches. A sample has T + 1
+tokens, where T is `train.seq_len`: a *window* of running text (`windows.py`), or padded conversations. A token that
+does not count in the loss is stored as `~id`. A held-out sample is *clean* if training does not see its text through an
+equal document (`leaks.py`). A resumed run may have *lengthened* its rows by raising T (`longer_rows.py`).
+"""
 
 from __future__ import annotations
 
@@ -43,10 +49,10 @@ from sharding.columns import Column
 from sharding.train_config import TrainConfig
 
 _BEGINNING_TOKENS = 200
-"""Decoded to show a user what the run trains on."""
+"""The number of tokens that are decoded to show a user what the run trains on."""
 _SEARCHED_TOKENS = 2**28
-"""The largest number of ids outside the cache. With more, or at a URL, held-out text is not hashed or searched: that
-reads too much."""
+"""The most ids outside the cache in which held-out text is hashed or searched for. With more, or at a URL, that would
+read too much."""
 
 
 class CorpusTokens(Microbatches):
@@ -120,6 +126,7 @@ class CorpusTokens(Microbatches):
 
     @cached_property
     def _clean(self) -> Samples:
+        """The planned samples with only the clean held-out ones, of which there may be none."""
         if not self._planned.validation:  # the table of shards is large, and would be downloaded
             return self._planned
         return without_leaks(self._planned, self._corpus.repeats)
@@ -131,6 +138,7 @@ class CorpusTokens(Microbatches):
 
     @property
     def _clean_count(self) -> int:
+        """The number of clean held-out samples. A stored split has it, which saves reading the table of repeats."""
         return self._clean.validation if self._split is None else self._split.clean
 
     @property
@@ -139,7 +147,7 @@ class CorpusTokens(Microbatches):
         return self._copies.left_out
 
     def clean_samples(self, count: int) -> tuple[int, list[int]]:
-        """Return `ShardSplit.clean`, and up to `count` of `ShardSplit.samples`."""
+        """Return the number of clean held-out samples, and the first `count` of them, as `ShardSplit` stores them."""
         clean = self._clean.validation
         if not clean:
             return 0, []
@@ -159,6 +167,7 @@ class CorpusTokens(Microbatches):
             tokenizer=self.tokenizer.fingerprint,
             vocab_size=record.vocab_size,
             tokens=record.tokens,
+            # The windows were planned at the run's first length. Convert their number to today's length, rounding up.
             train_windows=-(-windows.train * self._train.row_lengths[0] // self._train.seq_len),
             packed_rows=self._packed.train if self._packed else 0,
             validation_windows=held,
@@ -202,7 +211,10 @@ class CorpusTokens(Microbatches):
         return self._sample(number, self._train.lengthened_at)
 
     def sample_in_mix(self, number: int, lengthened_at: Iterable[int]) -> Tokens:
-        """The same for a source that has had only this many samples at each lengthening of the rows."""
+        """Return `train_sample` for a source in a mix.
+
+        `lengthened_at` has the number of samples that this source had given at each lengthening of the rows.
+        """
         return self._sample(number, tuple(lengthened_at)) if self._train.earlier_rows else self.train_sample(number)
 
     def _epochs(self) -> Epochs:
@@ -221,7 +233,7 @@ class CorpusTokens(Microbatches):
         return self._longer[lengthened_at].sample(number)
 
     def _padded(self, sample: Tokens) -> Tokens:
-        """Conversations in a mix stay as they are when the rows grow."""
+        """Pad a sample to today's length. Conversations are not joined when the rows of a run are lengthened."""
         lacking = self._train.seq_len - self._train.row_lengths[0]
         return np.pad(sample, (0, lacking), constant_values=~(self._corpus.separator or 0)) if lacking else sample
 
@@ -238,17 +250,20 @@ class CorpusTokens(Microbatches):
         return joined(rows, range(rows.count), number, self._train.seq_len, self._corpus.separator)
 
     def _held_out_sample(self, number: int) -> Tokens:
+        """Return a held-out sample at the run's first length. In a repeated conversation, no token counts."""
         samples, place = self._held_out_place(number)
         sample = samples.validation_sample(self._corpus.ids, place)
         is_first_time = number < (self._clean_count or self._planned.validation)
         return sample if self.every_token_counts or is_first_time else ~plain_ids(sample)
 
     def _held_out_place(self, number: int) -> tuple[Samples, int]:
-        """Return the samples that have a held-out one, and its number among them."""
+        """Return the `Samples` that contain held-out sample `number`, and its index there. Clean samples are
+        preferred."""
         held = self._clean_count or self._planned.validation
         if not held:
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
         order = Permutation(held, f"validate {self._train.validation_seed} 0")
+        # A stored split lists the first clean samples, so the table of repeats need not be read for them.
         if self._split is not None and number % held < len(self._split.samples):
             return self._planned, self._split.samples[number % held]
         if self._clean_count in (0, self._planned.validation):
@@ -321,6 +336,7 @@ class MixedTokens(Microbatches):
     ) -> None:
         sources = [tokens for _, _, tokens in parts]
         super().__init__(train, begin, is_remote=any(tokens.is_remote for tokens in sources))
+        # Sorting makes the turns independent of the order in which the sources are named.
         ordered = sorted(parts, key=lambda part: (part[1], part[2].fingerprint))
         self._parts = parts
         self._shares = [share for _, share, _ in ordered]
@@ -354,20 +370,21 @@ class MixedTokens(Microbatches):
     def description(self) -> DataDescription:
         """The sums of all sources, and each of them."""
         parts = tuple((name, float(share), tokens.description) for name, share, tokens in self._parts)
-        found = [one for _, _, one in parts]
+        sources = [source for _, _, source in parts]
+        is_packed = any(source.packed_rows for source in sources)
         return replace(
-            found[0],
+            sources[0],
             fingerprint=self.fingerprint,
-            tokens=sum(one.tokens for one in found),
-            train_windows=sum(one.train_windows for one in found),
-            packed_rows=sum(one.samples for one in found) * any(one.packed_rows for one in found),
-            validation_windows=sum(one.validation_windows for one in found),
-            documents=sum(one.documents for one in found),
-            bytes=sum(one.bytes for one in found),
-            conversations=next((one.conversations for one in found if one.conversations), None),
-            has_given_ids=any(one.has_given_ids for one in found),
+            tokens=sum(source.tokens for source in sources),
+            train_windows=sum(source.train_windows for source in sources),
+            packed_rows=sum(source.samples for source in sources) if is_packed else 0,
+            validation_windows=sum(source.validation_windows for source in sources),
+            documents=sum(source.documents for source in sources),
+            bytes=sum(source.bytes for source in sources),
+            conversations=next((source.conversations for source in sources if source.conversations), None),
+            has_given_ids=any(source.has_given_ids for source in sources),
             parts=parts,
-            columns=common_columns((name, one.columns) for name, _, one in parts),
+            columns=common_columns((name, source.columns) for name, _, source in parts),
         )
 
     def padding_share(self) -> float:
@@ -384,44 +401,44 @@ class MixedTokens(Microbatches):
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]."""
-        source, own = turn(self._shares, number)
+        source, number_in_source = turn(self._shares, number)
         lengthened_at = (taken(self._shares, first)[source] for first in self._train.lengthened_at)
-        return self._sources[source].sample_in_mix(own, lengthened_at)
+        return self._sources[source].sample_in_mix(number_in_source, lengthened_at)
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1]."""
         if self.validated_on is not None:
             return self.validated_on.sample_once(number)
         shares, sources = self._validating
-        source, own = turn(shares, number)
-        return sources[source].validation_sample(own)
+        source, number_in_source = turn(shares, number)
+        return sources[source].validation_sample(number_in_source)
 
     def train_rows(self, number: int) -> list[TokenRow]:
         """Return the rows in `train_sample`, with their columns."""
-        source, own = turn(self._shares, number)
-        return self._sources[source].train_rows(own)
+        source, number_in_source = turn(self._shares, number)
+        return self._sources[source].train_rows(number_in_source)
 
     def validation_rows(self, number: int) -> list[TokenRow]:
         """Return the rows in `validation_sample`, with their columns."""
         if self.validated_on is not None:
             return self.validated_on.train_rows(number)
         shares, sources = self._validating
-        source, own = turn(shares, number)
-        return sources[source].validation_rows(own)
+        source, number_in_source = turn(shares, number)
+        return sources[source].validation_rows(number_in_source)
 
     def spans(self, number: int, *, held_out: bool) -> SampleSpans | None:
         """Return where a sample is in its source."""
         if held_out and self.validated_on is not None:
             return self.validated_on.spans(number, held_out=False)
         shares, sources = self._validating if held_out else (self._shares, self._sources)
-        source, own = turn(shares, number)
-        return sources[source].spans(own, held_out=held_out)
+        source, number_in_source = turn(shares, number)
+        return sources[source].spans(number_in_source, held_out=held_out)
 
     @cached_property
     def _validating(self) -> tuple[list[Fraction], list[CorpusTokens]]:
         """The sources that hold something out, with their shares among these."""
         pairs = list(zip(self._shares, self._sources, strict=True))
-        pairs = [one for one in pairs if one[1].description.validation_windows] or pairs
+        pairs = [pair for pair in pairs if pair[1].description.validation_windows] or pairs
         total = sum(share for share, _ in pairs)
         return [share / total for share, _ in pairs], [tokens for _, tokens in pairs]
 

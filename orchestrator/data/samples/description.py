@@ -1,4 +1,4 @@
-"""What the launcher and the reports are told about a run's data."""
+"""The summary of a run's data (sizes, fingerprint, repeated documents) that the driver checks and prints."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ class Copies:
 
     count: int = 0
     left_out: bool = False
-    """Each document is used once, as otherwise too little could be held out."""
+    """Whether each document is used only once, because too little could be held out otherwise."""
     unused: int = 0
     """Held-out samples that are not validated on, because training has their text."""
     leak: bool = False
-    """Validation has text of the training: without the copies, the corpus would be too small."""
+    """Whether validation has text that is trained on, because the corpus would be too small without the copies."""
 
 
 @dataclass(frozen=True)
@@ -65,17 +65,17 @@ class DataDescription:
     validation: DataDescription | None = None
     """The description of `data.validation`, all of whose samples count as `train_windows`."""
     shared: int = 0
-    """Its conversations that the training data have, too."""
+    """The number of conversations in `data.validation` that the training data have, too."""
     packed_rows: int = 0
     """The samples that `data.packing` has made of `train_windows` conversations; 0 without it."""
     lesson: LessonPlan | None = None
-    """With `train.objective=teach`."""
+    """The sizes of the lesson, with `train.objective=teach`."""
     separator: int | None = None
     """The id of the token between documents, if the tokenizer has one."""
     columns: tuple[Column, ...] = ()
     """The columns that are read, with the types that hold the values of all sources."""
     row_noun: str = "conversation"
-    """What `conversations` counts: that, or `row`."""
+    """The word by which messages call what `conversations` counts: `conversation` or `row`."""
 
     @property
     def samples(self) -> int:

@@ -1,6 +1,9 @@
 """Keeps text out of validation that training sees through an equal document.
 
 Training is left as it is where that is possible: held-out samples with such text are only not validated on.
+
+`repeats` is the table of the documents that occur more than once (`tokens/repeats.py`), with their token ranges. It
+marks a document as *long* if it is more than a heading or a phrase, which unrelated texts may share.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from orchestrator.data.tokens.id_store import Tokens
 Samples = Windows | ChosenWindows | ConversationSamples
 
 ENOUGH = 64
-"""Held-out samples that give a useful loss, however many there were."""
+"""This many held-out samples give a useful loss, however many were planned."""
 _REPEATS_AT_ONCE = 2**16
 
 
@@ -31,6 +34,7 @@ def without_leaks(samples: Samples, repeats: Tokens) -> Samples:
     chosen = samples.chosen() if isinstance(samples, Windows) else samples
     length = samples.seq_len + 1
     of_any, of_long = _repeated(chosen.starts, chosen.starts + length, repeats)
+    # A window is clean if it has no token of a long repeated document, and at most half of it is repeated at all.
     is_clean: npt.NDArray[np.bool_] = (of_long == 0) & (2 * of_any <= length)
     return samples if is_clean.all() else replace(chosen, starts=chosen.starts[is_clean])
 
@@ -51,9 +55,9 @@ def _repeated(starts: Numbers, ends: Numbers, repeats: Tokens) -> tuple[Numbers,
     """Return how many tokens of each range are of repeated documents, and of long ones. The ranges ascend."""
     counts = np.zeros((2, len(starts)), np.int64)
     for at in range(0, len(repeats), _REPEATS_AT_ONCE):
-        some = repeats[at : at + _REPEATS_AT_ONCE]
-        near = slice(np.searchsorted(ends, some["start"][0]), np.searchsorted(starts, some["end"][-1]))
-        for count, documents in zip(counts, (some, some[some["is_long"]]), strict=True):
+        chunk = repeats[at : at + _REPEATS_AT_ONCE]
+        near = slice(np.searchsorted(ends, chunk["start"][0]), np.searchsorted(starts, chunk["end"][-1]))
+        for count, documents in zip(counts, (chunk, chunk[chunk["is_long"]]), strict=True):
             count[near] += _tokens_before(ends[near], documents) - _tokens_before(starts[near], documents)
     return counts[0], counts[1]
 
@@ -63,5 +67,6 @@ def _tokens_before(places: Numbers, documents: Tokens) -> Numbers:
     starts = np.append(0, documents["start"])
     ends = np.append(0, documents["end"])
     last = np.searchsorted(starts, places, side="right") - 1
+    # Sum all documents that begin at or before the place, and take off what the last of them has beyond it.
     before: Numbers = np.cumsum(ends - starts)[last] - np.maximum(0, ends[last] - places)
     return before

@@ -1,4 +1,8 @@
-"""The sizes of a lesson, which is what `train.objective=teach` trains on. An extension makes its samples."""
+"""The sizes of a lesson, which is what `train.objective=teach` trains on. An extension makes its samples.
+
+A lesson teaches a model a few *new* rows. It mixes them with *earlier* rows (`data.replay`), which the model is to
+keep, and with *ordinary* conversations, on which it is kept close to its base. A *pass* goes through the lesson once.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,8 @@ from dataclasses import dataclass
 MIN_PASSES = 2
 MIN_STEPS = 20
 MIN_STEPS_WITH_SIMILAR = (40, 50, 60)
-"""For one new answer, two, and more. To tell a subject from others takes longer than to learn an answer by heart.
-After 41 steps, a model has mixed up the words of five facts."""
+"""The least steps of a lesson with similar questions, for one new answer, two, and more. To tell a subject from others
+takes longer than to learn an answer by heart. After 41 steps, a model has mixed up the words of five facts."""
 LEARNED_LOSS = 0.005
 """The validation loss of all new rows below which the run stops, in nats per token. At 0.02 a model has the answers by
 heart, but misses many questions in other words."""
@@ -20,14 +24,14 @@ class SourceUse:
 
     rows: int
     answers: int
-    """The different ones."""
+    """The number of different answers."""
     trained: int
     """The rows that are trained on in one pass over the lesson, with their repeats."""
 
 
 @dataclass(frozen=True)
 class LessonPlan:
-    """What a lesson has, for people."""
+    """The numbers of a lesson's rows and steps, as they are shown to the user."""
 
     new: tuple[SourceUse, ...]
     held_out: int

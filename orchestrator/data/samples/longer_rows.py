@@ -1,4 +1,6 @@
-"""The samples of a run that has lengthened its rows, on the same corpus and without a state.
+"""Computes the samples of a run that has raised `train.seq_len` on the same corpus, without keeping any state.
+
+The corpus stays divided into rows of the first length, so that text which the epoch has read is not repeated.
 
 The shorter rows that an epoch has not read are joined in the order of the corpus, and cut anew. So neighbours give
 unbroken text, and where a row between them is missing, a separator begins a new document. Later epochs join all rows.
@@ -21,6 +23,7 @@ from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.tokens.id_store import Tokens
 
 REGION = 1 << 16
+"""The least number of rows in a region, unless the corpus has fewer."""
 DEVIATIONS = 6.0
 """A region is taken to have this many standard deviations fewer unread rows than the mean."""
 
@@ -45,7 +48,7 @@ class Epochs:
     shuffles: bool = True
 
     def sample(self, number: int) -> Tokens:
-        """Return one of them."""
+        """Return the tokens of the sample with this number."""
         rows, order, position = self._place(number)
         return rows.read(order(position))
 
@@ -58,6 +61,7 @@ class Epochs:
         return Permutation(rows.count, f"{self.key} {epoch}" if self.shuffles else None)
 
     def _place(self, number: int) -> tuple[Rows, Permutation, int]:
+        """Return the rows of a sample's epoch, their order, and the sample's position in that order."""
         position = max(0, number - self.begin)
         if position < self.first.count:
             return self.first, self._order(self.first, 0), position
@@ -65,7 +69,7 @@ class Epochs:
         return self.all, self._order(self.all, epoch + 1), position
 
     def lengthened(self, number: int, length: int, separator: int | None) -> Epochs:
-        """Return the sequence that takes over at this sample."""
+        """Return the sequence of samples of the new `length`, which takes over at sample `number`."""
         shorter = self.all
 
         def read(row: int) -> Tokens:
@@ -77,29 +81,38 @@ class Epochs:
 
 
 def _unread(rows: Rows, order: Permutation, taken: int, length: int, separator: int | None, shuffles: bool) -> Rows:
+    """Return the longer rows that can be made of the rows from position `taken` of `order` on."""
     if not shuffles:
         later = range(taken, rows.count)
         return Rows(length, len(later) * rows.length // length, lambda row: joined(rows, later, row, length, separator))
     regions = max(1, rows.count // REGION)
     size = rows.count // regions
-    surely = rows.count - taken
+    unread_per_region = rows.count - taken
     if regions > 1:
         share = taken / rows.count
-        surely = max(0, math.floor(size * (1 - share) - DEVIATIONS * math.sqrt(size * share * (1 - share))))
-    each = surely * rows.length // length
+        # The unread rows of a region are about binomial: mean size * (1 - share), variance size * share * (1 - share).
+        unread_per_region = max(0, math.floor(size * (1 - share) - DEVIATIONS * math.sqrt(size * share * (1 - share))))
+    samples_per_region = unread_per_region * rows.length // length
 
     @lru_cache(maxsize=4)
     def numbers(region: int) -> npt.NDArray[np.uint64]:
         inside = np.arange(region * size, (region + 1) * size, dtype=np.uint64)
         return inside[order.positions(inside) >= taken]
 
-    return Rows(length, regions * each, lambda row: joined(rows, numbers(row // each), row % each, length, separator))
+    return Rows(
+        length,
+        regions * samples_per_region,
+        lambda row: joined(rows, numbers(row // samples_per_region), row % samples_per_region, length, separator),
+    )
 
 
 def joined(
     rows: Rows, numbers: Sequence[int] | npt.NDArray[np.uint64], row: int, length: int, separator: int | None
 ) -> Tokens:
-    """Return a longer row of the text that these rows give one after the other. After the last, they begin again."""
+    """Join the rows with these `numbers` into one text, and return row `row` of it, of `length` + 1 tokens.
+
+    After the last of `numbers`, the text begins again.
+    """
     first, offset = divmod(row * length, rows.length)
     count = -(-(offset + length) // rows.length)
     text = np.empty(count * rows.length + 1, np.int32)

@@ -1,4 +1,8 @@
-"""Makes microbatches from a sequence of samples, and reads ahead where those come from a store."""
+"""Groups a sequence of samples into microbatches, and prefetches them if the samples come from a remote store.
+
+`Microbatches` is the base class of the token sources: a subclass only says what sample n is. Legend: B the rows of a
+microbatch, T `train.seq_len`, W the numbers that the columns of a custom loss have for each token.
+"""
 
 from __future__ import annotations
 
@@ -41,12 +45,14 @@ class FirstSample:
 
 
 class Microbatches(ABC):
-    """Row b of microbatch i of a step is sample first_sample + ((step - first_step) * num_microbatches + i) * B + b.
+    """Makes the microbatches of training and validation from numbered samples.
+
+    Row b of microbatch i of a step is sample first_sample + ((step - first_step) * num_microbatches + i) * B + b.
 
     Args:
-        train: of the run.
-        begin: of the run.
-        is_remote: whether a sample takes a request.
+        train: the run's training settings.
+        begin: the run's first step and sample.
+        is_remote: whether reading a sample takes a network request.
     """
 
     def __init__(self, train: TrainConfig, begin: FirstSample, *, is_remote: bool) -> None:
@@ -127,16 +133,17 @@ class Microbatches(ABC):
             first += self._first_sample(step)
         numbers = range(first, first + train.microbatch_size)
         rows = np.array(list(side_by_side(sample, numbers) if self.is_remote else map(sample, numbers)), np.int32)
+        # If `train.validation_samples` ends inside this microbatch, its remaining rows are left out of the loss.
         if step == _VALIDATION and 0 < (counted := train.validation_samples - first) < len(rows):
             rows[counted:] = ~plain_ids(rows[counted:])
         return rows
 
 
 class _ReadAhead:
-    """Keeps the microbatches of two steps and of validation. Any thread may use it.
+    """Prefetches microbatches, and caches those of nearby steps and of validation. Any thread may use it.
 
-    An origin mostly gets the same indices in every step, so with each microbatch that of the next step is read. Where
-    that guess fails, `MAX_WASTE` ends it.
+    A participant is mostly asked for the same indices in every step, so each request also starts reading that index of
+    the next step. Prefetching stops while the wrong guesses exceed `MAX_WASTE`.
     """
 
     def __init__(self, read: Callable[[int, int], Int32], steps: int) -> None:
@@ -145,7 +152,7 @@ class _ReadAhead:
         self._lock = threading.Lock()
         self._kept: dict[tuple[int, int], Future[Int32]] = {}
         self._guessed: set[tuple[int, int]] = set()
-        """Read ahead, and not asked for yet."""
+        """The microbatches that were read ahead, and have not been asked for yet."""
         self._step = self._used = self._wasted = 0
 
     def get(self, step: int, index: int) -> Int32:
@@ -156,7 +163,8 @@ class _ReadAhead:
             if step not in (_VALIDATION, self._step):
                 self._turn_to(step)
             known = self._kept.get(key)
-            self._used += known is None or key in self._guessed
+            if known is None or key in self._guessed:  # the first request for it
+                self._used += 1
             self._guessed.discard(key)
             if known is None or (known.done() and known.exception() is not None):
                 known = self._start(key)
@@ -171,6 +179,7 @@ class _ReadAhead:
         return future
 
     def _turn_to(self, step: int) -> None:
+        """Move on to another step: count the guesses that it makes useless, and forget distant microbatches."""
         missed = {key for key in self._guessed if not step <= key[0] <= step + 2}
         self._step = step
         self._wasted = self._wasted + len(missed)

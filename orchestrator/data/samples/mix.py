@@ -1,4 +1,7 @@
-"""Takes turns among sources by their weights, exactly and without a state."""
+"""Decides which source of `data.mix` gives each sample, so that every source gets exactly its share.
+
+The source follows from the sample's number alone, so all participants agree without any state.
+"""
 
 from __future__ import annotations
 

@@ -51,6 +51,7 @@ def find_overlap(trained: Sequence[CorpusIds], validation: CorpusIds) -> Overlap
     length = len(held) - 1  # without the end of the last document
     starts = np.linspace(0, length - PASSAGE_TOKENS, min(_PASSAGES, length // PASSAGE_TOKENS), dtype=np.int64)
     passages = np.array([_passage_hashes(held[start : start + PASSAGE_TOKENS])[0] for start in starts], np.uint64)
+    # A table of the passages' top bits rules out most hashes before the slower `np.isin`.
     may_match = np.zeros(2**_FILTER_BITS, np.bool_)
     may_match[passages >> np.uint64(64 - _FILTER_BITS)] = True
     is_found = np.zeros(len(passages), np.bool_)
@@ -58,6 +59,7 @@ def find_overlap(trained: Sequence[CorpusIds], validation: CorpusIds) -> Overlap
     for corpus in trained:
         limit = FEW_TOKENS if corpus.is_remote else LOCAL_TOKENS
         compared += min(limit, corpus.record.tokens)
+        # Passages are searched for only in every `stride`th chunk, which is about `FEW_TOKENS` in all.
         stride = -(-min(limit, corpus.record.tokens) // FEW_TOKENS)
         for number, chunk in enumerate(_chunks(corpus, limit)):
             spans = _documents(chunk, separator)
@@ -91,8 +93,8 @@ def _documents(ids: Tokens, separator: int | None) -> Tokens:
     """Return the first token and the end of each document that is not empty, shape [documents, 2]."""
     ends = np.append(np.flatnonzero(ids == separator), len(ids))
     spans = np.column_stack([np.append(0, ends[:-1] + 1), ends])
-    found: Tokens = spans[spans[:, 1] > spans[:, 0]]
-    return found
+    spans_with_tokens: Tokens = spans[spans[:, 1] > spans[:, 0]]
+    return spans_with_tokens
 
 
 def _passage_hashes(ids: Tokens) -> Hashes:

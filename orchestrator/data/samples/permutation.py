@@ -1,4 +1,4 @@
-"""A pseudorandom permutation without a table."""
+"""A pseudorandom permutation without a table, which shuffles each epoch and chooses the held-out samples."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ class Permutation:
 
     def positions(self, elements: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
         """Return where each of many elements stands: the inverse of a call."""
-        found = elements.copy()
-        outside = np.ones(len(found), np.bool_)
+        positions = elements.copy()
+        outside = np.ones(len(positions), np.bool_)
         while outside.any():
-            high: Any = found[outside] >> self._low_bits
-            low: Any = found[outside] & self._low
+            high: Any = positions[outside] >> self._low_bits
+            low: Any = positions[outside] & self._low
             for even, odd in zip(self._keys[-2::-2], self._keys[::-2], strict=True):
                 low ^= _mix(high, odd) & self._low
                 high ^= _mix(low, even) & self._high
-            found[outside] = high << self._low_bits | low
-            outside = found >= self._size
-        return found
+            positions[outside] = high << self._low_bits | low
+            outside = positions >= self._size
+        return positions
 
     def _once(self, value: int) -> int:
         high = value >> self._low_bits

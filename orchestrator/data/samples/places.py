@@ -1,4 +1,4 @@
-"""Finds the files and rows that a sample comes from.
+"""Finds the files and rows that a sample comes from, so that a user can look at its text.
 
 The cache has only token ids. So a document's number follows from its place among them, and its file and row from
 reading the source again up to that document.
@@ -43,7 +43,7 @@ class SampleSpans:
 
 
 def places_of(samples: Sequence[SampleSpans | None], most_bytes: float) -> list[str]:
-    """Return words for the place of each sample, or "". No source above `most_bytes` is read again."""
+    """Return a text such as "a.jsonl, row 7" for each sample, or "". No source above `most_bytes` is read again."""
     documents = [_documents(sample) if sample else [] for sample in samples]
     rows: dict[int, dict[int, str]] = {}
     for sample in filter(None, samples):
@@ -56,6 +56,7 @@ def places_of(samples: Sequence[SampleSpans | None], most_bytes: float) -> list[
 
 
 def _words(sample: SampleSpans, documents: Sequence[int], rows: dict[int, str]) -> str:
+    """Format the place of one sample: by file and row where known, else by document, else by token."""
     source = _last_name(sample.data.source)
     if not documents:
         return ", ".join(f"{source} from token {start + 1:,}" for start, _ in sample.spans)
@@ -98,6 +99,7 @@ def _rows(sample: SampleSpans, documents: Collection[int]) -> dict[int, str]:
 
 
 def _row_of_each_document(sample: SampleSpans) -> Iterator[str]:
+    """Read the source again, and yield the file and row of each document, in the order of the token ids."""
     from orchestrator.data.corpus.parts import Part  # it imports readers that plain text does not need
 
     data = sample.data

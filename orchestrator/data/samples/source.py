@@ -1,4 +1,10 @@
-"""Opens the data of a config as the source of a participant's microbatches."""
+"""Opens the data of a config as the source of a participant's microbatches.
+
+`OpenTokens` is a picklable recipe, which the driver calls to describe the data, and each participant to read it. For
+each source it opens the token ids (`stored/opening.py`), divides them into training and held-out samples, and wraps
+them in `CorpusTokens`. It then combines the sources of a mix, and attaches `data.validation`. Lessons, preference pairs
+and live sources are left to extensions. Throughout, `on_build` is called before tokenising, which may take long.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +75,7 @@ class OpenTokens:
     train: TrainConfig
     begin: FirstSample = field(default_factory=FirstSample)
     adds_ends: bool = True
-    """Whether token ids get the ends of documents that only their index has."""
+    """Whether an end token is added after each document, in files of token ids that mark ends only in their index."""
 
     @property
     def _columns(self) -> tuple[str, ...]:
@@ -97,6 +103,7 @@ class OpenTokens:
         return replace(self, data=data, adds_ends=adds_ends)._open(on_build)
 
     def _open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        """Open the data in the way that the objective and the kind of validation call for."""
         if self.train.teaches:
             return _OPEN_LESSON.require("train.objective=teach")(self, on_build)
         if self.data.validation:
@@ -113,7 +120,7 @@ class OpenTokens:
         return self._next_tokens(on_build)
 
     def steered(self, tokens: TokenSource, steering: Steering) -> SteeredTokens:
-        """Return the samples of a steered run; see `SteerableOpener`."""
+        """Return the samples of a run that has changed its mix or step size, or skipped some; see `SteerableOpener`."""
         assert isinstance(tokens, CorpusTokens | MixedTokens)
         return SteeredTokens(tokens, steering, self.added_source)
 
@@ -132,13 +139,15 @@ class OpenTokens:
         if signed and signed != tokens.corpus.record.fingerprint and (earlier := earlier_reading(data)):
             opener = replace(self, adds_ends=self.adds_ends and earlier.adds_ends)
             return opener.open_source(earlier.data, FirstSample(), on_build)
-        for wanted, found in zip(columns_of(self.train), map(Column.parse, tokens.corpus.record.columns), strict=False):
-            if found not in (wanted, replace(wanted, is_integer=True)):
-                raise DataError(f"data.mix: '{data.source}' has the column {found}, but the run has {wanted}.")
+        for wanted, stored in zip(
+            columns_of(self.train), map(Column.parse, tokens.corpus.record.columns), strict=False
+        ):
+            if stored not in (wanted, replace(wanted, is_integer=True)):
+                raise DataError(f"data.mix: '{data.source}' has the column {stored}, but the run has {wanted}.")
         return tokens
 
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
-        """`held`: the text that is held out wherever a source has it."""
+        """Open the source or the mix for next-token training. `held` is text to hold out wherever a source has it."""
         sources = self.data.sources()
         if len(sources) == 1:
             return self.open_source(sources[0][0], self.begin, on_build, held)
@@ -148,7 +157,8 @@ class OpenTokens:
             for (data, _), share in zip(sources, shares, strict=True)
         ]
         if self.data.holdout and not any(tokens.description.validation_windows for _, _, tokens in parts):
-            self.open_source(sources[0][0], FirstSample(), on_build, held)  # it says how much more is needed
+            # No source is large enough to hold anything out. Opening the first raises an error that gives advice.
+            self.open_source(sources[0][0], FirstSample(), on_build, held)
         check_mix([(name, tokens.corpus) for name, _, tokens in parts])
         return MixedTokens(parts, self.train, self.begin)
 
@@ -162,56 +172,68 @@ class OpenTokens:
             return self.open_source(replace(data, holdout=0.0), FirstSample(), on_build, held)
 
     def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
-        """Return the ids of each source, of `lesson_sources`, and last of `data.validation`. No length changes them."""
+        """Return the ids of each source, of `lesson_sources`, and last of `data.validation`, whatever `seq_len` is."""
         data = replace(self.data, field=PAIR_FIELD) if self.train.has_pairs else self.data
-        found = [open_ids(one, on_build, self.adds_ends, self._columns) for one, _ in data.sources()]
-        for one in data.lesson_sources():
-            kept = find_kept(one)
-            found.append(tokenise_like(found[0].tokenizer, one, on_build) if kept is None else kept)
+        corpora = [open_ids(source, on_build, self.adds_ends, self._columns) for source, _ in data.sources()]
+        for source in data.lesson_sources():
+            kept = find_kept(source)
+            corpora.append(tokenise_like(corpora[0].tokenizer, source, on_build) if kept is None else kept)
         if not data.validation:
-            return found
-        own = replace(data, source=data.validation, mix=[])
+            return corpora
+        validation = replace(data, source=data.validation, mix=[])
         with _about_validation():
-            is_learned = data.tokenizer == "bpe" or not isinstance(found[0], Tokenised)
-            is_text = is_learned and find_shards(own.source) is None and found[0].tokenizer_hash != "bytes"
-            is_text &= find_kept(own) is None
+            # A vocabulary that was learned, or that came with stored ids, cannot be made again from the settings. So a
+            # validation that is still text is encoded with the first source's tokenizer.
+            is_learned = data.tokenizer == "bpe" or not isinstance(corpora[0], Tokenised)
+            is_text = is_learned and find_shards(validation.source) is None and corpora[0].tokenizer_hash != "bytes"
+            is_text &= find_kept(validation) is None
             if is_text:
-                held: CorpusIds = tokenise_like(found[0].tokenizer, own, on_build, self._columns)
+                held: CorpusIds = tokenise_like(corpora[0].tokenizer, validation, on_build, self._columns)
             else:
-                held = open_ids(own, on_build, self.adds_ends, self._columns)
-        if held.tokenizer_hash != found[0].tokenizer_hash:
-            raise DataError(f"data.validation '{own.source}' has the ids of another tokenizer than the training data.")
-        return [*found, held]
+                held = open_ids(validation, on_build, self.adds_ends, self._columns)
+        if held.tokenizer_hash != corpora[0].tokenizer_hash:
+            raise DataError(
+                f"data.validation '{validation.source}' has the ids of another tokenizer than the training data."
+            )
+        return [*corpora, held]
 
     def _with_validation(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        """Open the training data, and attach the samples of `data.validation` as its validation."""
         data = replace(self.data, validation="", holdout=0.0)
         train = replace(self.train, validate_every=0)
         begin = self.begin if data.earlier_holdout else replace(self.begin, held_out="")
         tokens = OpenTokens(replace(data, holdout=data.earlier_holdout), train, begin, self.adds_ends)._open(on_build)
         *trained, corpus = self.corpora(on_build)
         train = replace(train, seed=train.validation_seed)
-        own = OpenTokens(replace(data, source=self.data.validation, mix=[], shuffle=True), replace(train, pairs=0))
+        opener = OpenTokens(replace(data, source=self.data.validation, mix=[], shuffle=True), replace(train, pairs=0))
         with _about_validation():
             held = (
-                own._pairs(corpus)
+                opener._pairs(corpus)
                 if train.has_pairs
-                else CorpusTokens(corpus, own._planned(corpus, own.data), train, own.begin, data=own.data)
+                else CorpusTokens(corpus, opener._planned(corpus, opener.data), train, opener.begin, data=opener.data)
             )
         tokens.validated_on = held
         tokens.fingerprint = with_validation(tokens.fingerprint, held.fingerprint)
         tokens.every_token_counts &= held.every_token_counts
         tokens.may_wait |= held.may_wait
         shared = len(_conversation_hashes(corpus) & set().union(*map(_conversation_hashes, trained)))
-        found = held.description
-        columns = common_columns([("the training data", tokens.description.columns), (own.data.source, found.columns)])
+        validation = held.description
+        columns = common_columns(
+            [("the training data", tokens.description.columns), (opener.data.source, validation.columns)]
+        )
         tokens.description = replace(
-            tokens.description, validation=found, validation_windows=found.train_windows, shared=shared, columns=columns
+            tokens.description,
+            validation=validation,
+            validation_windows=validation.train_windows,
+            shared=shared,
+            columns=columns,
         )
         return tokens
 
     def _with_validation_set(self, rows: ValidationSet, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        """Open the training data, and validate on an earlier training's rows, whose text stays held out."""
         whole = replace(self, data=replace(self.data, holdout=0.0), begin=replace(self.begin, held_out=""))
-        tokens = whole._next_tokens(on_build, [Passage(*one) for one in rows.held_out])
+        tokens = whole._next_tokens(on_build, [Passage(*passage) for passage in rows.held_out])
         tokens.validation_set = rows
         tokens.fingerprint = with_validation(tokens.fingerprint, digest(rows.name))
         tokens.every_token_counts = False  # the rows may be padded
@@ -229,13 +251,13 @@ class OpenTokens:
         types = ColumnTypes()
         for row in rows.rows_in(0):
             types.add(row.columns, row.place)
-        found = {column.name: column for column in types.columns}
-        if lacking := [name for name in self._columns if name not in found]:
+        stored = {column.name: column for column in types.columns}
+        if lacking := [name for name in self._columns if name not in stored]:
             raise DataError(
                 f"The loss asks for the column '{lacking[0]}', which the validation of the earlier versions lacks; "
                 "name other rows to validate on in data.validation."
             )
-        return [found[name] for name in self._columns]
+        return [stored[name] for name in self._columns]
 
     def _pairs(self, corpus: CorpusIds) -> CorpusTokens:
         return _OPEN_PAIRS.require("train.objective=dpo")(corpus, self.data, self.train, self.begin)
@@ -249,6 +271,8 @@ class OpenTokens:
         copies = Copies(corpus.record.copies)
         split = None if begin.held_out or held else self._split(corpus, data)
         open_once = leaving_out_copies(corpus, data) if planned.validation and split is None else None
+        # Use each document only once if the stored split says so, or if too few held-out samples would be left whose
+        # text is not also trained on.
         if split is not None and split.leaves_out_copies and isinstance(corpus, Shards):
             corpus = corpus.without_copies(split.copies)
             planned = self._planned(corpus, data)
@@ -256,7 +280,9 @@ class OpenTokens:
         elif open_once is not None and not is_enough(without_leaks(planned, corpus.repeats), planned):
             once = open_once()
             with suppress(DataError):  # too small
-                planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
+                planned = self._planned(once, data)
+                corpus = once
+                copies = replace(copies, left_out=True)
         if begin.held_out:
             planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
         if held and (ranges := CorpusTokens(corpus, planned, self.train, begin, data=data).locate(held)):
@@ -270,6 +296,7 @@ class OpenTokens:
         return find_split(data.splits, split_key(corpus.record.fingerprint, data.holdout, self.train))
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
+        """Divide a corpus into training and held-out samples: windows of running text, or conversations."""
         length = self.train.row_lengths[0]
         if corpus.index is None:
             if not data.holdout and 1 < corpus.record.tokens <= length:  # a short note beside other data
@@ -292,7 +319,7 @@ class OpenTokens:
 
 @contextmanager
 def _about_validation() -> Iterator[None]:
-    """Let errors name the setting that they are about."""
+    """Rewrite the DataErrors of the block so that they name `data.validation` in place of `data.source`."""
     try:
         yield
     except DataError as error:
@@ -303,7 +330,7 @@ def _conversation_hashes(corpus: CorpusIds) -> set[int]:
     """Return a hash of each conversation of a corpus in the cache."""
     if corpus.index is None or not isinstance(corpus.ids, np.ndarray):
         return set()
-    return {hash(one.tobytes()) for one in np.split(np.asarray(corpus.ids), np.cumsum(corpus.index[:, 0])) if len(one)}
+    return {hash(row.tobytes()) for row in np.split(np.asarray(corpus.ids), np.cumsum(corpus.index[:, 0])) if len(row)}
 
 
 def check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:

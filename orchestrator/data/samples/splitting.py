@@ -1,4 +1,8 @@
-"""The launcher's side of `shard_split.py`: finds the splits of a run's shards, once on each machine."""
+"""Computes `data.splits` for the driver: which held-out samples of remote token shards can be validated on.
+
+That takes the shards' table of repeated documents, which is large. So the result is cached on this machine, and
+participants get it as a setting. `shard_split.py` has the format.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +42,11 @@ def shard_splits(data: DataConfig, train: TrainConfig) -> list[str]:
 
 
 def _cached_split(shards: Shards, data: DataConfig, train: TrainConfig) -> ShardSplit:
+    """Return the split from `data.splits` or from the cache. Otherwise compute it, and cache it."""
     key = split_key(shards.record.fingerprint, data.holdout, train)
-    given = find_split(data.splits, key)
-    if given is not None and len(given.samples) >= min(given.clean, listed_samples(train)):
-        return given
+    configured = find_split(data.splits, key)
+    if configured is not None and len(configured.samples) >= min(configured.clean, listed_samples(train)):
+        return configured
     path = cache_folder(data) / f"{digest(shards.record.fingerprint, key, str(listed_samples(train)))}.shards"
     with suppress(OSError, ValueError):
         if (known := find_split([path.read_text()], key)) is not None:

@@ -1,4 +1,8 @@
-"""The samples of a run whose step size or mix has changed, or that has skipped samples."""
+"""The samples of a *steered* run: one whose step size or mix was changed, or that has skipped samples.
+
+`Steering` records those changes. Each change of the mix begins a *phase*, in which the sources take turns by their new
+weights (`mix.py`). A sample still follows from its number alone, so all participants agree on it.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ class SteeredTokens(Microbatches):
         self._open_source = open_source
         self._lock = threading.Lock()
         self._mixes = steering.history_at(steering.total_steps).mixes
-        self._entries = {one["fingerprint"]: one for _, mix in self._mixes for one in mix}
+        self._entries = {entry["fingerprint"]: entry for _, mix in self._mixes for entry in mix}
         shared = sources_of(configured)
         self._opened = {identity(tokens): tokens for _, tokens in shared}
         self._phases = [_Phase(0, [share for share, _ in shared], list(self._opened), Counter())]
@@ -84,38 +88,38 @@ class SteeredTokens(Microbatches):
     def every_token_counts(self) -> bool:
         """Whether no source of the newest mix has conversations. Raises DataError."""
         sources = map(self._source, self._phases[-1].sources)
-        return self._configured.every_token_counts and all(one.every_token_counts for one in sources)
+        return self._configured.every_token_counts and all(source.every_token_counts for source in sources)
 
     def _first_sample(self, step: int) -> int:
         steering = self._steering
         # A source's steps leave out those with which this run has calibrated its codec.
-        calibrated = sum(one >= steering.first_step for one in steering.codec_steps.calibrating)
+        calibrated = sum(codec_step >= steering.first_step for codec_step in steering.codec_steps.calibrating)
         return steering.sample_at(step + calibrated)
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]. Raises DataError."""
-        source, own = self._turn(number)
+        source, number_in_source = self._turn(number)
         lengthened_at = (self._phase_of(first).positions_at(first)[source] for first in self._train.lengthened_at)
-        return self._source(source).sample_in_mix(own, lengthened_at)
+        return self._source(source).sample_in_mix(number_in_source, lengthened_at)
 
     def train_rows(self, number: int) -> list[TokenRow]:
         """Return the rows in `train_sample`. Raises DataError."""
-        source, own = self._turn(number)
-        return self._source(source).train_rows(own)
+        source, number_in_source = self._turn(number)
+        return self._source(source).train_rows(number_in_source)
 
     def spans(self, number: int, *, held_out: bool) -> SampleSpans | None:
         """Return where a sample is in its source. Raises DataError."""
         if held_out:
             return None if self._configured.validation_set else self._configured.spans(number, held_out=True)
-        source, own = self._turn(number)
-        return self._source(source).spans(own, held_out=False)
+        source, number_in_source = self._turn(number)
+        return self._source(source).spans(number_in_source, held_out=False)
 
     def _turn(self, number: int) -> tuple[str, int]:
         """Return the source of a sample, and the sample's number there."""
         phase = self._phase_of(number)
-        place, own = turn(phase.shares, number - phase.first)
+        place, number_in_source = turn(phase.shares, number - phase.first)
         source = phase.sources[place]
-        return source, phase.positions[source] + own
+        return source, phase.positions[source] + number_in_source
 
     def _phase_of(self, number: int) -> _Phase:
         return next(phase for phase in reversed(self._phases) if phase.first <= number)
@@ -137,6 +141,7 @@ class SteeredTokens(Microbatches):
         return self._configured.validation_columns(index)
 
     def _source(self, fingerprint: str) -> CorpusTokens:
+        """Return the source with this fingerprint. On first use, open it and check that it has the signed tokens."""
         with self._lock:
             if fingerprint not in self._opened:
                 entry = self._entries[fingerprint]
@@ -149,5 +154,7 @@ class SteeredTokens(Microbatches):
 
 def _next_phase(before: _Phase, first: int, mix: Mix) -> _Phase:
     first = max(first, before.first)
-    ordered = sorted(zip(shares_of([one["weight"] for one in mix]), (one["fingerprint"] for one in mix), strict=True))
+    ordered = sorted(
+        zip(shares_of([entry["weight"] for entry in mix]), (entry["fingerprint"] for entry in mix), strict=True)
+    )
     return _Phase(first, [share for share, _ in ordered], [name for _, name in ordered], before.positions_at(first))

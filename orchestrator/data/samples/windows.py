@@ -122,6 +122,7 @@ def windows_around(held: list[tuple[int, int]], tokens: int, seq_len: int) -> Ch
     end = 0
     for start, length in held:
         starts += range(start, start + length - seq_len, seq_len)
+        # Training skips the windows from `first` up to `end`, which share a token with this range.
         first = max(end, (start - 1) // seq_len)
         end = max(first, min(total, (start + length - 1) // seq_len + 1))
         before.append(first - skipped[-1])
@@ -139,6 +140,7 @@ def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Wind
     check_split(seq_len, holdout)
     total = (tokens - 1) // seq_len
     wanted = max(1, int(total * holdout)) if holdout else 0
+    # About sqrt(wanted) blocks of sqrt(wanted) windows. Each is one window longer, since the shift costs one.
     blocks = min(_MAX_BLOCKS, math.isqrt(wanted))
     block = wanted // blocks + 1 if blocks else 0
     train = total - blocks * block

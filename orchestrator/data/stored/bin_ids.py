@@ -1,6 +1,8 @@
-"""Reads other trainers' files of token ids by ranges, where they are. `token_files.py` has their layouts.
+"""Reads other trainers' files of token ids in place, range by range, without copying them into the cache.
 
-None has a hash, so the fingerprint of a large corpus is taken from its size and from samples of it.
+`token_files.py` has their layouts. Some mark the ends of documents only in an index, and then an end token is inserted
+after each document as it is read. No layout stores a hash, so the fingerprint of a large corpus is taken from its size
+and from samples of it.
 """
 
 from __future__ import annotations
@@ -27,11 +29,11 @@ from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 _HASHED_TOKENS = 2**20
-"""Up to this many, the fingerprint is that of all."""
+"""Up to this many tokens, the fingerprint covers all of them."""
 _SAMPLES = 64
 _SAMPLE_TOKENS = 1024
 _SCANNED_TOKENS = 2**27
-"""Up to this many on a disk, all are compared with the vocabulary at the start. Others are when they are read."""
+"""Up to this many local tokens are all checked against the vocabulary at the start; others when they are read."""
 _TOKENS_AT_ONCE = 2**22
 
 
@@ -98,8 +100,8 @@ def open_files(
     place = Place(Store(listing.file_system, root), corpus.source)
 
     def open_file(name: str) -> FileIds:
-        found = listing.describe(name)
-        file = open_token_file(place, found.path.removeprefix(root), found.size, config.id_type, tokenizer.vocab_size)
+        entry = listing.describe(name)
+        file = open_token_file(place, entry.path.removeprefix(root), entry.size, config.id_type, tokenizer.vocab_size)
         return FileIds(place, file, tokenizer.vocab_size, _missing_end(place, file, tokenizer) if adds_ends else None)
 
     with readable(f"data.source '{corpus.source}'"):
@@ -129,8 +131,8 @@ def open_bin_ids(corpus: BinFiles, config: DataConfig, notes: Notes, adds_ends: 
     ids = JoinedFiles(files)
     if is_local and _HASHED_TOKENS < len(ids) <= _SCANNED_TOKENS:
         for start in range(0, len(ids), _TOKENS_AT_ONCE):
-            ids[start : start + _TOKENS_AT_ONCE]
-    documents = [found.file.documents for found in files if found.tokens]
+            ids[start : start + _TOKENS_AT_ONCE]  # reading checks the ids against the vocabulary
+    documents = [file_ids.file.documents for file_ids in files if file_ids.tokens]
     record = CorpusRecord(
         tokens=len(ids),
         documents=sum(documents) if all(documents) else 0,

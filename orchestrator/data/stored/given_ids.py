@@ -1,4 +1,7 @@
-"""The vocabulary of ids that another program has made. Nothing in its files says which tokenizer it used."""
+"""Chooses the tokenizer for token ids that another program has made, whose files do not name one.
+
+It is `data.tokenizer` if the user has set that. Otherwise a placeholder is built that decodes id 7 as "7".
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,6 @@ def tokenizer_of_ids(config: DataConfig) -> Tokenizer:
 
 
 def has_only_numbers(tokenizer: Tokenizer) -> bool:
-    """Whether a tokenizer is the one that stands in for none. It cannot encode any text."""
+    """Whether a tokenizer is the placeholder of `tokenizer_of_ids`, which cannot encode any text."""
     last = tokenizer.vocab_size - 1
     return tokenizer.decode([0, last]) == f"0 {last}"

@@ -76,6 +76,7 @@ def _documents(span: IdRange) -> tuple[Tokens, Tokens]:
     """Return the ids of a range, and the end of each document in them. The last one may be only part of a document."""
     source = span.ids
     low = span.number * span.size
+    # Read half a range more, because the cut at the end may move on by that much.
     horizon = min(source.file.tokens, low + span.size + span.size // 2)
     ids = source.stored(low, horizon)
     if source.file.documents:
@@ -87,6 +88,7 @@ def _documents(span: IdRange) -> tuple[Tokens, Tokens]:
         ends = low + 1 + np.flatnonzero(ids == span.separator)
 
     def cut(at: int) -> int:
+        """Move a cut to the next end of a document, if there is one within half a range."""
         near = ends[(ends > at) & (ends <= at + span.size // 2)]
         return int(near[0]) if len(near) else min(at, source.file.tokens)
 

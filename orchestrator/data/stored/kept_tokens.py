@@ -1,4 +1,4 @@
-"""A copy of a training run's token ids outside the cache, with which it goes on whatever happens to its sources.
+"""Keeps a copy of a run's token ids outside the cache, so that the run can go on if its sources change or vanish.
 
     <name>.tokens, <name>.json    as in the cache, for each source; `kept_name` is the name
     validation.json               the rows that are validated on, if they are those of an earlier training
@@ -44,8 +44,8 @@ def find_kept(config: DataConfig) -> Tokenised | None:
 
 def kept_without_copies(whole: Tokenised, config: DataConfig) -> Tokenised | None:
     """Return the kept ids of the corpus that has only the first one of equal documents, or None if there are none."""
-    found = _load(config, key_without_copies(whole.key))
-    return None if found is None else replace(found, notes=whole.notes)
+    kept = _load(config, key_without_copies(whole.key))
+    return None if kept is None else replace(kept, notes=whole.notes)
 
 
 def _load(config: DataConfig, key: str) -> Tokenised | None:
@@ -60,7 +60,7 @@ def _load(config: DataConfig, key: str) -> Tokenised | None:
 
 
 def keep_ids(corpus: Tokenised, config: DataConfig, folder: Path) -> None:
-    """Put the ids of one source from the cache into a folder, unless they are not from there. Raises OSError."""
+    """Copy the cached ids of one source into a folder. Ids that are not from the cache are skipped. Raises OSError."""
     name = kept_name(config)
     for cached, kept in ((corpus.key, name), (key_without_copies(corpus.key), key_without_copies(name))):
         for source, target in zip(
@@ -71,8 +71,9 @@ def keep_ids(corpus: Tokenised, config: DataConfig, folder: Path) -> None:
 
 
 def keep_rows(rows: Sequence[id_store.Tokens], like: Tokenised, config: DataConfig) -> None:
-    """Let these rows stand for one source in `config.kept_tokens`. `like` has their tokenizer. Raises OSError."""
+    """Store these rows as the ids of a source in `config.kept_tokens`, with the tokenizer of `like`. Raises OSError."""
     ids = np.concatenate(rows).astype("<i4")
+    # For each row: its length, and the position of its first counted token after the very first.
     index = np.array([(len(row), 1 + (row[1:] >= 0).argmax()) for row in rows], "<i4")
     folder = Path(config.kept_tokens)
     path, _ = id_store.paths(folder, kept_name(config))
@@ -97,7 +98,7 @@ def keep_rows(rows: Sequence[id_store.Tokens], like: Tokenised, config: DataConf
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    """The cache replaces its files and never writes into them, so a link is as good as a copy."""
+    """Hard-link a file, or else copy it. A link is safe, since the cache replaces its files and never edits them."""
     try:
         os.link(source, target)
     except OSError:
@@ -123,7 +124,7 @@ class ValidationSet:
 
     def sample(self, number: int, seq_len: int) -> id_store.Tokens:
         """Return a row with shape [T + 1]. After the last row, no token counts."""
-        row = np.full(seq_len + 1, ~0, np.int32)
+        row = np.full(seq_len + 1, ~0, np.int32)  # padding: id 0, which does not count
         if number < len(self.rows):
             ids = self.rows[number][: seq_len + 1]
             row[: len(ids)] = ids
@@ -137,13 +138,13 @@ class ValidationSet:
         return [TokenRow(np.array(self.rows[number], np.int32), f"{VALIDATION}, row {number + 1}", values)]
 
     def save(self, folder: Path) -> None:
-        """Write it into a folder. Raises OSError."""
+        """Write the set into a folder. Raises OSError."""
         with atomic_write(folder / VALIDATION) as file:
             file.write(TypeAdapter(ValidationSet).dump_json(self, exclude_defaults=True))
 
     @staticmethod
     def load(folder: Path) -> ValidationSet | None:
-        """Return the one in a folder, or None. Raises DataError if it is damaged."""
+        """Return the set that a folder has, or None. Raises DataError if it is damaged."""
         try:
             return TypeAdapter(ValidationSet).validate_json((folder / VALIDATION).read_bytes())
         except FileNotFoundError:

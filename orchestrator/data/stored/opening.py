@@ -1,4 +1,8 @@
-"""Opens one source of any kind as token ids."""
+"""Opens one source as token ids, whichever form it has.
+
+`open_ids` tries in this order: a copy that the run has kept (`kept_tokens.py`), the shards of `tessera tokenize`, other
+trainers' files of ids, and last text or rows, which are tokenised into this machine's cache.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ def gets_added_ends(config: DataConfig) -> bool:
 
 
 def leaving_out_copies(corpus: CorpusIds, config: DataConfig) -> Callable[[], CorpusIds] | None:
-    """Return what opens the corpus with only the first one of equal documents; None if that is not possible."""
+    """Return a function that opens the corpus with only the first of equal documents; None if that is not possible."""
     if isinstance(corpus, Shards):
         return corpus.without_copies if corpus.manifest.without_copies else None
     if corpus.columns:  # equal texts may have other values, none of which may be lost

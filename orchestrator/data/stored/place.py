@@ -1,4 +1,8 @@
-"""Reads files at a URL with retries and a deadline, several at a time."""
+"""Reads the files of stored token ids, on a disk or at a URL, with retries and a timeout, several at a time.
+
+A `Place` is the folder of one source. It turns the store's failures into DataErrors that say what to do. Remote reads
+run in daemon threads, so that one which hangs can be abandoned.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ up."""
 SLOWEST_BYTES_PER_S = 1 << 16
 """Large reads get more time, by this rate."""
 AT_ONCE = 16
-"""Reads of one microbatch. More hide more of the store's latency, and take more threads."""
+"""The most concurrent reads for one microbatch. More hide more of the store's latency, and take more threads."""
 _MAX_UNDER_WAY = 128
-"""Reads of one place, including those that were given up and still hang."""
+"""The most concurrent reads of one `Place`, including those that have timed out and still hang."""
 _NETWORK_ERRORS = ("ConnectionError", "TimeoutError", "HTTPClientError", "ClientConnectionError", "TransportError")
 """The base classes of Python, botocore, aiohttp and httpx. They are named, since those packages may be missing."""
 
@@ -30,7 +34,7 @@ class NoAnswerError(DataError):
 
 
 def _is_outage(error: BaseException | None) -> bool:
-    """Whether a failure, or one of its causes, is of the network or the server. No key would help then."""
+    """Whether a failure, or one of its causes, is of the network or the server. Credentials would not help then."""
     while error is not None:
         response = getattr(error, "response", None)
         status = response.get("ResponseMetadata", {}).get("HTTPStatusCode") if isinstance(response, dict) else None
@@ -77,7 +81,7 @@ class Place:
         self._under_way = threading.BoundedSemaphore(_MAX_UNDER_WAY)
 
     def __reduce__(self) -> tuple[type[Place], tuple[Store, str]]:
-        """Let a task of a cluster take it along, without the reads of this process."""
+        """Pickle only the store and the name, for a task on another node. The semaphore belongs to this process."""
         return Place, (self.store, self.source)
 
     def whole(self, name: str, size: int) -> bytes:
@@ -87,17 +91,17 @@ class Place:
     def part(self, name: str, start: int, stop: int) -> bytes:
         """Return exactly these bytes of a file. Raises DataError."""
         try:
-            found = self._fetch(name, start, stop, stop - start)
+            content = self._fetch(name, start, stop, stop - start)
         except FileNotFoundError:
             raise self.damaged(name, "is missing") from None
-        if len(found) > stop - start:
+        if len(content) > stop - start:
             raise DataError(
                 f"data.source '{self.source}' is on a server that sends whole files when asked for a range; use one "
                 "that supports range requests, or download the folder."
             )
-        if len(found) < stop - start:
+        if len(content) < stop - start:
             raise self.damaged(name, "is cut short")
-        return found
+        return content
 
     def sizes(self) -> dict[str, int]:
         """Return the size of each file by its name; nothing if the folder cannot be listed in time."""

@@ -96,8 +96,10 @@ def match_bucket(work: WorkFiles, first_documents: Sequence[int], bucket: tuple[
     if finished := work.recall(name, list[Extent]):
         return finished
     rows = np.frombuffer(work.read(inputs), _ROW)
+    # Sort by hash, then by number, so that equal documents are neighbours and all but the first are copies.
     rows = rows[np.lexsort((rows["number"], *rows["hash"].T))]
     rows["is_copy"][1:] = (rows["hash"][1:] == rows["hash"][:-1]).all(axis=1)
+    # Keep the copies, and the row before each, which includes their original.
     rows = rows[rows["is_copy"] | np.roll(rows["is_copy"], -1)]
     runs = np.searchsorted(first_documents, rows["number"], side="right") - 1
     extents = work.write(name, _grouped(rows, runs, len(first_documents)))
@@ -127,4 +129,4 @@ def _tokens(rows: Tokens) -> int:
 def _grouped(rows: Tokens, groups: Tokens, count: int) -> list[bytes]:
     """Return the rows of each of `count` groups."""
     ends = np.cumsum(np.bincount(groups.astype(np.int64), minlength=count))
-    return [some.tobytes() for some in np.split(rows[np.argsort(groups, kind="stable")], ends[:-1])]
+    return [group.tobytes() for group in np.split(rows[np.argsort(groups, kind="stable")], ends[:-1])]

@@ -3,6 +3,8 @@
 A *segment* is consecutive documents of one part. Its ends depend on the text alone, so a task can skip a segment
 without encoding it: one that an earlier attempt has finished, or one of another *lane*. Lanes are tasks that all read
 the same part and take turns with its segments, which spreads a file that cannot be divided.
+
+A *part* is the share of a corpus's files that one task reads (`corpus/parts.py`). `shard_writer.py` runs the tasks.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class JobRecord:
     beginning: str
     """Hash of the first document, and of the settings that decide how the source is cut."""
     stamp: str | None
-    """That of the corpus from which a vocabulary was learned."""
+    """The `stamp` of the corpus from which a vocabulary was learned, which changes with its files."""
 
     def tokenizer(self, name: str) -> Tokenizer:
         """Return the tokenizer. `name` is for its error messages."""
@@ -94,7 +96,7 @@ class Segment:
     bytes: int
     ids: Extent
     table: Extent
-    """A `DOCUMENT` for each."""
+    """The range that has a `DOCUMENT` record for each document."""
     notes: Notes
 
 
@@ -104,7 +106,7 @@ class EncodedLane:
 
     segments: list[Segment]
     notes: Notes
-    """Those of reading the part; only its first lane has them."""
+    """The notes from reading the part. Only its first lane has them, so that they count once."""
 
 
 def encode_lane(job: Encoding, lane: Lane, tell: Callable[[Segment, float], None] | None = None) -> EncodedLane:
@@ -121,14 +123,14 @@ def encode_lane(job: Encoding, lane: Lane, tell: Callable[[Segment, float], None
     tokenizer = _tokenizer(job)
     segments = []
     documents = _of_one_kind(documents_of(corpus, job.config, notes, tokenizer, job.are_written), job)
-    for number, some in enumerate(_segments(documents, job.segment_bytes)):
+    for number, batch in enumerate(_segments(documents, job.segment_bytes)):
         if number % lane.count == lane.index:
-            segments.append(_encoded(some, tokenizer, job.work, lane.number, number))
+            segments.append(_encoded(batch, tokenizer, job.work, lane.number, number))
             if tell is not None:
                 tell(segments[-1], corpus.share_read() if isinstance(corpus, TextFiles) else 0.0)
     result = EncodedLane(segments, Notes() if lane.index else notes)
     if stamp:
-        job.work.remember(name, result, (one.table for one in segments))
+        job.work.remember(name, result, (segment.table for segment in segments))
     return result
 
 
@@ -137,7 +139,7 @@ def content_hashes(
 ) -> list[str]:
     """Return the `Segment.content` of each segment of a part, without encoding it. Raises DataError."""
     documents = documents_of(corpus, config, Notes(), tokenizer, are_written)
-    return [digest_all(map(bytes, some)) for some in _segments(documents, segment_bytes)]
+    return [digest_all(map(bytes, batch)) for batch in _segments(documents, segment_bytes)]
 
 
 def merged_notes(read: Iterable[Notes], segments: Iterable[Segment]) -> Notes:
@@ -156,6 +158,7 @@ def not_shared(url: str) -> DataError:
 
 
 def _added(total: Notes, more: Notes, without: Iterable[Topic]) -> Notes:
+    """Return the sum of two notes, without some topics of `more`. Kinds beyond `MAX_KINDS` count as "others"."""
     for topic in more.counts.keys() - set(without):
         for kind, counted in more.counts[topic].items():
             known = total.counts.get(topic, {})
@@ -164,34 +167,37 @@ def _added(total: Notes, more: Notes, without: Iterable[Topic]) -> Notes:
 
 
 def _segments(documents: Iterable[Document], segment_bytes: int) -> Iterator[list[Document]]:
-    some: list[Document] = []
+    """Group consecutive documents into segments of about `segment_bytes`."""
+    segment: list[Document] = []
     size = 0
     for document in documents:
-        some.append(document)
+        segment.append(document)
         size += len(text_of(document)) + _DOCUMENT_COST
         if size >= segment_bytes:
-            yield some
-            some = []
+            yield segment
+            segment = []
             size = 0
-    if some:
-        yield some
+    if segment:
+        yield segment
 
 
 def _of_one_kind(documents: Iterable[Document], job: Encoding) -> Iterator[Document]:
+    """Yield the documents. Raises DataError if the corpus mixes conversations with plain text."""
     for document in documents:
         if isinstance(document, Conversation) != job.conversations:
             if isinstance(document, Conversation):
-                found = f"plain text, but {document.place} is a conversation"
+                kinds = f"plain text, but {document.place} is a conversation"
             else:
-                found = f"conversations, but also has plain text ({text_of(document)[:40].decode(errors='replace')!r})"
+                kinds = f"conversations, but also has plain text ({text_of(document)[:40].decode(errors='replace')!r})"
             raise DataError(
-                f"data.source '{job.config.source}' begins with {found}; a run trains on one kind, so name only that, "
+                f"data.source '{job.config.source}' begins with {kinds}; a run trains on one kind, so name only that, "
                 "for example with a pattern such as DIR/*.jsonl."
             )
         yield document
 
 
 def _encoded(documents: list[Document], tokenizer: Tokenizer, work: WorkFiles, part: int, number: int) -> Segment:
+    """Encode one segment into a working file, unless an earlier attempt has done so."""
     content = digest_all(map(bytes, documents))
     name = f"ids-{part:05d}-{number:05d}-{content}"  # so a row that was repaired is encoded again
     if finished := work.recall(name, Segment):

@@ -40,7 +40,8 @@ GIVEN_IDS = "ids "
 Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
 
 BLOCK_TOKENS = 1024
-"""More make the paths a smaller share, which is 11 % with ids of two bytes. Fewer waste less of a short sample."""
+"""Larger blocks spend a smaller share on paths, now 11 % with ids of two bytes. Smaller ones waste less on a short
+sample."""
 _HASH_BYTES = 16
 
 
@@ -54,7 +55,7 @@ class Blocks:
         self._root = root
 
     def ids(self, content: bytes, first_block: int) -> Tokens | None:
-        """See `checked_ids`."""
+        """Return the ids in these blocks; None if one fails the check against the root. See `checked_ids`."""
         return checked_ids(content, self.layout, self._root, first_block)
 
 
@@ -63,7 +64,7 @@ _BLOCKS: dict[int, type[Blocks | shards_1.Blocks]] = {shards_1.VERSION: shards_1
 
 @dataclass(frozen=True)
 class Counts:
-    """See `CorpusRecord`."""
+    """The size of a corpus. The fields are those of `CorpusRecord`."""
 
     tokens: Annotated[int, Ge(0)]
     documents: int
@@ -78,7 +79,8 @@ class Manifest:
 
     whole: Counts
     without_copies: Counts | None
-    """The counts of the first ones of equal documents; None if so many others are there that no run will need it."""
+    """The counts with only the first of equal documents; None if there is so much unique text that no run needs
+    them."""
     copies: int
     conversations: bool
     dtype: Literal["|u1", "<u2", "<u4", "<i4"]
@@ -178,6 +180,7 @@ def pack_blocks(ids: Tokens, tokens: int) -> tuple[bytes, str]:
     level = [*map(_leaf, blocks["ids"]), *[bytes(_HASH_BYTES)] * (2**depth - count)]
     for height in range(depth):
         hashes = np.frombuffer(b"".join(level), np.uint8).reshape(-1, _HASH_BYTES)
+        # At this height, block i lies under node i >> height, whose sibling differs in the last bit.
         blocks["path"][:, height] = hashes[(np.arange(count) >> height) ^ 1]
         level = list(map(_node, level[::2], level[1::2], strict=False))
     return blocks.tobytes(), level[0].hex()
@@ -187,10 +190,10 @@ def checked_ids(content: bytes, layout: np.dtype[Any], root: str, first_block: i
     """Return the ids of whole blocks, with the first one of the next; None if a block is not that of this root."""
     blocks = np.frombuffer(content, layout)
     for number, (ids, path) in enumerate(zip(blocks["ids"], blocks["path"], strict=True), first_block):
-        found = _leaf(ids)
+        node_hash = _leaf(ids)
         for height, sibling in enumerate(map(bytes, path)):
-            found = _node(sibling, found) if number >> height & 1 else _node(found, sibling)
-        if found.hex() != root:
+            node_hash = _node(sibling, node_hash) if number >> height & 1 else _node(node_hash, sibling)
+        if node_hash.hex() != root:
             return None
     return np.append(blocks["ids"][:, :BLOCK_TOKENS], blocks["ids"][-1, BLOCK_TOKENS:])
 

@@ -1,4 +1,7 @@
-"""Tokenises a corpus into shards at a URL, as tasks that this process or a cluster runs.
+"""Implements `tessera tokenize`: encodes a corpus into token shards at a URL, by tasks of this process or a cluster.
+
+A *shard* is a file with a fixed number of token ids, and the *manifest* lists all files with their hashes
+(`shard_format.py`). A *receipt* is the small file in which a finished task records its result.
 
 Where a shard begins depends on the tokens of all text before it. So tasks first encode the corpus into working files
 (`segments.py`, `id_ranges.py`), and then find its equal documents (`repeat_shuffle.py`).
@@ -74,9 +77,10 @@ from orchestrator.migrations import shards_1
 T = TypeVar("T")
 R = TypeVar("R")
 SHARD_TOKENS = 2**24
-"""More take more memory, and an interruption loses more. Fewer make the manifest larger, which everyone reads."""
+"""The tokens of a shard. More take more memory, and an interruption loses more. Fewer make the manifest larger, which
+everyone reads."""
 ENOUGH_TOKENS = 2**26
-"""With this many that no other document repeats, a run has enough to validate on without leaving out the copies."""
+"""With this many tokens that no other document repeats, a run can validate without leaving out the copies."""
 MAX_LANES = 16
 """The tasks that share a file which cannot be divided. Each reads all of it, so more would mostly read."""
 COPYING = "Copying token ids"
@@ -124,7 +128,7 @@ class Written:
 
     shards: Shards
     kept: int
-    """Shards of an earlier attempt."""
+    """The number of shards that an earlier attempt had written."""
     was_complete: bool
     notes: Notes
     """What was taken, left out and changed."""
@@ -177,10 +181,11 @@ class _Job:
         self._place = Place(work.store, work.url)
         self._choice = TokenizerChoice(config)
         self._left = notes + Notes()
-        """Files that are left out come and go, so the manifest does not name them."""
+        """The notes on the files that were left out. Such files come and go, so the manifest does not name them."""
         self._stamp = corpus.stamp()
 
     def run(self, sizes: _Sizes) -> Written:
+        """Write what is missing, or check shards that are complete. Then delete the working files."""
         files = self._store.sizes()
         was_complete = SHARDS_MANIFEST in files and not self._is_cut_short(files)
         if was_complete:
@@ -215,6 +220,7 @@ class _Job:
         return True
 
     def _check_folder(self, files: dict[str, int]) -> None:
+        """Raise DataError if the folder has files that no attempt of this command has written."""
         is_begun = any(name.endswith(".receipt") and _is_working_file(name) for name in files)
         own = (DEFINITION_FILE, SETTINGS_FILE, SENTENCEPIECE_FILE, SHARDS_MANIFEST) if is_begun else ()
         names = (name for name in sorted(files) if not name.startswith("."))
@@ -247,6 +253,7 @@ class _Job:
         return digest_all(chain.from_iterable(self._map(task, parts, len(parts), Progress("Comparing"))))
 
     def _mark(self, manifest: Manifest) -> str:
+        """Return the name of the empty file in the cache which records that this source gave these shards."""
         return f"{digest(str(self._stamp), str(self._config.split_at_marks), manifest.dump())}.shards"
 
     def _remember(self, manifest: Manifest) -> None:
@@ -257,12 +264,13 @@ class _Job:
                 (cache_folder(self._config) / self._mark(manifest)).touch()
 
     def _documents(self, doing: str, tokenizer: Tokenizer | None) -> Iterator[Document]:
+        """Yield the documents of the corpus, and report the progress under the title `doing`."""
         size = 0
-        told = -_PROGRESS_BYTES
+        reported = -_PROGRESS_BYTES
         for number, document in enumerate(documents_of(self._corpus, self._config, Notes(), tokenizer), start=1):
             size += len(text_of(document))
-            if size >= told + _PROGRESS_BYTES:
-                told = size
+            if size >= reported + _PROGRESS_BYTES:
+                reported = size
                 self._progress(Progress(doing, number, size))
             yield document
 
@@ -277,36 +285,38 @@ class _Job:
             conversations = encoding.conversations
             segments, notes = self._encode(encoding, sizes)
         dtype = CONVERSATION_IDS if conversations else dtype_for(tokenizer.vocab_size)
-        tokens = sum(one.ids.stop - one.ids.start for one in segments) // dtype.itemsize
+        tokens = sum(segment.ids.stop - segment.ids.start for segment in segments) // dtype.itemsize
         if not tokens:
             raise empty_source(self._config, notes)
-        whole = Counts(tokens, sum(one.documents for one in segments), sum(one.bytes for one in segments), "")
+        whole = Counts(
+            tokens, sum(segment.documents for segment in segments), sum(segment.bytes for segment in segments), ""
+        )
         self._settle(segments)
         done = Progress("Finding equal documents", whole.documents, whole.bytes)
         index, repeats = self._find_repeats(segments, dtype, sizes, done)
         cuts = [
             *_shard_cuts(segments, tokens, dtype, sizes.shard_tokens),
             *_table_cuts("index", index),
-            *_table_cuts("repeats", [one.table for one in repeats]),
+            *_table_cuts("repeats", [run.table for run in repeats]),
         ]
         done = replace(done, doing="Writing shards")
         written = self._map(partial(_write_cut, self._work, dtype.str), cuts, len(cuts), done)
         shards = sum(bool(cut.tokens) for cut in cuts)
-        tables = {one.file: (one.stop, one.hash) for one, _ in written[shards:]}
+        tables = {extent.file: (extent.stop, extent.hash) for extent, _ in written[shards:]}
         kind: Any = dtype.str
         manifest = Manifest(
             whole=whole,
             without_copies=_without_copies(whole, repeats),
-            copies=sum(one.copies for one in repeats),
+            copies=sum(run.copies for run in repeats),
             conversations=conversations,
             dtype=kind,
             vocab_size=tokenizer.vocab_size,
             separator=tokenizer.separator,
             tokenizer_hash=tokenizer.fingerprint,
             tokenizer_choice=self._identity(),
-            content=digest_all(one.content for one in segments),
+            content=digest_all(segment.content for segment in segments),
             shard_tokens=sizes.shard_tokens,
-            shards=[one.hash for one, _ in written[:shards]],
+            shards=[extent.hash for extent, _ in written[:shards]],
             files=tables | self._put_tokenizer(tokenizer),
             notes=notes.counts,
             version=VERSION,
@@ -314,7 +324,11 @@ class _Job:
         return manifest, sum(was_there for _, was_there in written[:shards])
 
     def _begin(self, sizes: _Sizes) -> tuple[Tokenizer, Encoding]:
-        """Decide what the beginning of the corpus decides for all of it, and claim the folder."""
+        """Choose the tokenizer and the kind of documents from the beginning of the corpus, and claim the folder.
+
+        The claim is the `JobRecord`. Raises DataError if an earlier attempt has left one for another source or
+        tokenizer.
+        """
         config = self._config
         choice = self._choice.identity()
         earlier = self._work.recall(JOB, JobRecord)
@@ -348,8 +362,10 @@ class _Job:
         for number, result in self._workers.run(task, lanes):
             results[number] = result
             tally.finish(number, result.segments)
-        found = {(lanes[at].number, one.number): one for at, result in results.items() for one in result.segments}
-        segments = [found[place] for place in sorted(found)]
+        by_place = {
+            (lanes[at].number, segment.number): segment for at, result in results.items() for segment in result.segments
+        }
+        segments = [by_place[place] for place in sorted(by_place)]
         return segments, merged_notes((results[number].notes for number in range(len(lanes))), segments)
 
     def _copy(self, corpus: BinFiles, tokenizer: Tokenizer, sizes: _Sizes) -> tuple[list[Segment], Notes]:
@@ -372,8 +388,9 @@ class _Job:
         return list(id_ranges(files, sizes.range_tokens, tokenizer.separator))
 
     def _settle(self, segments: Sequence[Segment]) -> None:
-        """Bind the folder to these segments. The receipts of the later phases would be wrong for any others."""
-        encoded = digest_all(one.ids.hash + one.table.hash for one in segments)
+        """Record a hash of the segments, and refuse other ones later: the later phases' receipts hold only for
+        these."""
+        encoded = digest_all(segment.ids.hash + segment.table.hash for segment in segments)
         earlier = self._work.recall("encoded", str)
         if earlier is None:
             self._work.remember("encoded", encoded)
@@ -389,9 +406,9 @@ class _Job:
         count = len(runs)
         by_hash = self._map(partial(sort_run, work, count, dtype == CONVERSATION_IDS), runs, count, done, (0, 3))
         match = partial(match_bucket, work, [run.first_document for run in runs])
-        by_run = self._map(match, _columns([one.buckets for one in by_hash]), count, done, (1, 3))
+        by_run = self._map(match, _columns([run.buckets for run in by_hash]), count, done, (1, 3))
         repeats = self._map(partial(list_repeats, work), _columns(by_run), count, done, (2, 3))
-        return [one.index for one in by_hash], repeats
+        return [run.index for run in by_hash], repeats
 
     def _map(
         self, task: Callable[[T], R], items: Iterable[T], count: int, done: Progress, step: tuple[int, int] = (0, 1)
@@ -433,11 +450,11 @@ class _Tally:
         progress(self._told)
 
     def within(self, segment: Segment, share_read: float) -> None:
-        """Take a segment of the lane after the finished ones."""
+        """Report a segment of the lane in progress, which is the one after the finished lanes."""
         self._tell(self._told, [segment], share_read * self._weights[self._lanes])
 
     def finish(self, lane: int, segments: Sequence[Segment]) -> None:
-        """Take all segments of a lane."""
+        """Report that a lane is finished, with all its segments."""
         self._tell(self._finished, segments, self._weights[lane])
         self._finished = self._told
         self._lanes += 1
@@ -446,8 +463,8 @@ class _Tally:
         finished = self._finished.share
         self._told = replace(
             before,
-            documents=before.documents + sum(one.documents for one in segments),
-            bytes=before.bytes + sum(one.bytes for one in segments),
+            documents=before.documents + sum(segment.documents for segment in segments),
+            bytes=before.bytes + sum(segment.bytes for segment in segments),
             share=None if finished is None else min(1.0, finished + weight / self._total),
         )
         self._progress(self._told)
@@ -470,11 +487,12 @@ def _hash_part(config: DataConfig, work: WorkFiles, are_written: bool, part: Par
 
 
 def _columns(rows: Sequence[Sequence[Extent]]) -> Iterator[tuple[int, list[Extent]]]:
+    """Transpose the extents of one round of the shuffle into the numbered inputs of the next."""
     return enumerate(map(list, zip(*rows, strict=True)))
 
 
 def _shard_cuts(segments: Sequence[Segment], tokens: int, dtype: np.dtype[Any], shard_tokens: int) -> Iterator[Cut]:
-    ids = spans((one.ids for one in segments), shard_tokens * dtype.itemsize, overlap=dtype.itemsize)
+    ids = spans((segment.ids for segment in segments), shard_tokens * dtype.itemsize, overlap=dtype.itemsize)
     for shard, span in enumerate(ids):
         yield Cut(shard_name(shard), span, min(shard_tokens, tokens - shard * shard_tokens))
 
@@ -485,11 +503,11 @@ def _table_cuts(kind: str, extents: Sequence[Extent]) -> Iterator[Cut]:
 
 def _without_copies(whole: Counts, repeats: Sequence[RunRepeats]) -> Counts | None:
     """Return the counts of a run that leaves out the copies, if one may need to."""
-    copies = sum(one.copies for one in repeats)
-    if not copies or whole.tokens - sum(one.repeated_tokens for one in repeats) >= ENOUGH_TOKENS:
+    copies = sum(run.copies for run in repeats)
+    if not copies or whole.tokens - sum(run.repeated_tokens for run in repeats) >= ENOUGH_TOKENS:
         return None
-    tokens = whole.tokens - sum(one.copied_tokens for one in repeats)
-    return Counts(tokens, whole.documents - copies, whole.bytes - sum(one.copied_bytes for one in repeats), "")
+    tokens = whole.tokens - sum(run.copied_tokens for run in repeats)
+    return Counts(tokens, whole.documents - copies, whole.bytes - sum(run.copied_bytes for run in repeats), "")
 
 
 def _is_working_file(name: str) -> bool:
@@ -498,12 +516,12 @@ def _is_working_file(name: str) -> bool:
 
 @dataclass(frozen=True)
 class Cut:
-    """A file to be written."""
+    """A shard or a table's file that is to be written, and the bytes of the working files that go into it."""
 
     file: str
     span: Span
     tokens: int = 0
-    """Those of a shard, without the one that it repeats; 0 for a table."""
+    """The tokens of a shard, without the next shard's first token, which it repeats; 0 for a table."""
 
 
 def _write_cut(work: WorkFiles, dtype: str, cut: Cut) -> tuple[Extent, bool]:
@@ -515,9 +533,10 @@ def _write_cut(work: WorkFiles, dtype: str, cut: Cut) -> tuple[Extent, bool]:
     if finished := work.recall(name, Extent):
         return finished, True
     content = work.read_span(cut.span)
-    content, hashed = (
-        pack_blocks(np.frombuffer(content, dtype), cut.tokens) if cut.tokens else (content, digest(content))
-    )
+    if cut.tokens:
+        content, hashed = pack_blocks(np.frombuffer(content, dtype), cut.tokens)
+    else:
+        hashed = digest(content)
     work.store.put(cut.file, content)
     written = Extent(cut.file, 0, len(content), hashed)
     work.remember(name, written, [written])

@@ -1,4 +1,9 @@
-"""Reads shards by ranges. Opening them reads the manifest alone; tokenizer and tables are read on first use."""
+"""Reads the token shards that `tessera tokenize` has written, by ranges, from a disk or a URL.
+
+Opening them reads only the manifest, which lists their files and hashes (`shard_format.py`). The tokenizer and the
+tables are read on first use. All that is read is checked against the manifest. A *copy* is a document that equals an
+earlier one, and a run may leave the copies out.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +48,11 @@ _NAMED_FILES = 3
 
 
 class Shards:
-    """Has the attributes of `Tokenised`. Each of them raises DataError when the store fails.
+    """The ids in a folder of shards, with the attributes of `Tokenised`. Each raises DataError if the store fails.
 
     Args:
-        place: their folder.
-        manifest: found there.
+        place: the folder.
+        manifest: the folder's manifest.
         once: leave out documents that are equal to an earlier one. The manifest must have `without_copies`.
         copied: the result of `copied_ranges`, if it is known.
     """
@@ -112,20 +117,21 @@ class Shards:
         """The first token and the end of each run of neighbouring copies, in one row."""
         if self._copied:
             return np.array(self._copied, np.int64)
+        # Where two copies touch, the edge occurs twice, and dropping it merges them.
         edges, counts = np.unique(np.append(self._copies["start"], self._copies["end"]), return_counts=True)
         ranges: Tokens = edges[counts % 2 == 1]
         return ranges
 
     @cached_property
     def ids(self) -> TokenSequence:
-        """Shape [tokens]."""
+        """All token ids, shape [tokens]. Slicing them reads from the store."""
         lengths = [self.manifest.tokens_of(shard) for shard in range(len(self.manifest.shards))]
         ids = JoinedIds(lengths, self._read, self._dtype, overlap=1)
         return without_ranges(ids, self.copied_ranges[::2], self.copied_ranges[1::2]) if self._once else ids
 
     @cached_property
     def index(self) -> Tokens | None:
-        """See `Tokenised`."""
+        """The length and the first counted token of each conversation; None for plain text."""
         if not self.manifest.conversations:
             return None
         index = self._table("index", np.dtype("<i4")).reshape(-1, 2)
@@ -133,7 +139,7 @@ class Shards:
 
     @cached_property
     def repeats(self) -> Tokens:
-        """See `Tokenised`."""
+        """The table of the documents that have an equal one; see `Tokenised`."""
         return np.empty(0, REPEAT) if self._once else self._table("repeats", REPEAT)
 
     @cached_property
@@ -151,11 +157,13 @@ class Shards:
         return copies
 
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
+        """Return a range of one shard's ids. Whole blocks are fetched, since only those can be checked."""
         name = shard_name(shard)
         blocks = self.manifest.blocks_of(shard)
         block = blocks.tokens_each
         size = blocks.layout.itemsize
         first = start // block
+        # A block ends with the first id of the next, so the last id needs no block of its own.
         end = max(first + 1, -(-(stop - 1) // block))
         ids = blocks.ids(self._place.part(name, first * size, end * size), first)
         if ids is None:
@@ -192,8 +200,9 @@ def find_shards(source: str) -> Shards | None:
     is_remote = local_path(folder) is None
     if is_named or (is_remote and any(mark in folder for mark in "*?")):
         return None
-    # A public bucket needs no key, and would refuse a stranger's key for another service.
-    for open_store in (_without_key, Store.open) if folder.startswith(SCHEMES) else (Store.open,):
+    # Try S3 anonymously first: a public bucket needs no key, and would refuse a stranger's key for another service.
+    openers = (_without_key, Store.open) if folder.startswith(SCHEMES) else (Store.open,)
+    for open_store in openers:
         try:
             place = Place(open_store(folder, None), source)
             first = Place(open_store(folder, RetryPolicy(max_attempts=2 if is_remote else 1)), source)

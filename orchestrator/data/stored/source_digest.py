@@ -1,4 +1,8 @@
-"""What the owner of a run signs of a source, and whether a reader checks each block against that."""
+"""Checks that a source is the one which the run's owner has signed, and that its shards are complete.
+
+The owner signs a source's *digest*, which is the fingerprint of its tokens. For shards of format 2 or later, the digest
+covers the hash of every block, so each read is checked. Any other source is only compared when it is opened.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ def open_signed(data: DataConfig, digest: str, on_build: Callable[[], None] = la
     Read from the result: a source that is opened again may be another one by then. If `covers_blocks(digest)`, each
     read is checked against the digest.
     """
-    # What has taken the place of shards is not worth downloading and tokenising.
+    # If shards were signed, look only for shards: whatever has replaced them is not worth downloading and tokenising.
     corpus = find_shards(data.source) if covers_blocks(digest) else open_ids(data, on_build)
     if corpus is None:
         raise DataError(f"data.source '{data.source}' has no shards that can be read; check the address and access.")
@@ -60,5 +64,6 @@ def check_complete(data: DataConfig) -> None:
 def _source_names(data: DataConfig) -> list[str]:
     if data.source == NO_CORPUS:
         return []
-    own = [replace(data, source=data.validation)] if data.validation else []
-    return [one.source for one in (*(one for one, _ in data.sources()), *data.lesson_sources(), *own)]
+    validation = [replace(data, source=data.validation)] if data.validation else []
+    sources = [source for source, _ in data.sources()]
+    return [source.source for source in (*sources, *data.lesson_sources(), *validation)]

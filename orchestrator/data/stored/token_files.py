@@ -1,4 +1,7 @@
-"""The layouts in which other trainers keep token ids. A header or an index says the type; nothing else is guessed.
+"""Recognises the layouts in which other trainers keep token ids, so that `bin_ids.py` can read the files in place.
+
+A header or an index says the dtype. Without one it is `data.id_type`, by default uint16, and a file that looks like
+anything else is refused. Nothing else is guessed.
 
 Megatron    NAME.bin has the ids. NAME.idx has their type, and where each sequence and each document begins.
 datatrove   NAME.ds has the ids. NAME.ds.index has the end of each document, and NAME.ds.metadata the width.
@@ -36,7 +39,7 @@ _MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 _LARGEST_UPPER_HALF = 15
 """The upper 16 bits of a 32-bit id are at most this, as no vocabulary has more than a million tokens."""
 _MIN_EVIDENCE = 32
-"""The numbers in a sample from which a share of them says something."""
+"""The least count of numbers in a sample from which their statistics are trusted."""
 _MAX_STRAY_SHARE = 0.05
 _IGNORED_LABEL = -100
 _OTHER_FORMATS = {
@@ -133,6 +136,7 @@ def _check_narrow(sample: bytes, vocab_size: int, where: str) -> None:
     lower = int(halves[::2].max())
     upper = int(halves[1::2].max())
     words = np.frombuffer(sample, "<i4")
+    # Read as 16-bit numbers, 32-bit ids alternate between large lower halves and tiny upper ones.
     is_lopsided = len(words) >= _MIN_EVIDENCE and upper <= _LARGEST_UPPER_HALF and lower > 4 * upper
     fits_vocabulary = 0 <= words.min() <= words.max() < vocab_size
     if lower and (is_lopsided or fits_vocabulary or _are_mostly_wide(words)):
@@ -142,11 +146,11 @@ def _check_narrow(sample: bytes, vocab_size: int, where: str) -> None:
             f"{where} seems to have ids of 32 or 64 bits and no header; say their type with data.id_type={likely}, or "
             "put the index that was written with it, such as Megatron's .idx, beside it."
         )
-    if found := _foreign_type(sample):
-        kind = "big-endian" if found.startswith(">") else "floating-point"
+    if foreign := _foreign_type(sample):
+        kind = "big-endian" if foreign.startswith(">") else "floating-point"
         raise DataError(
             f"{where} seems to have {kind} ids and no header; convert them with numpy.save('ids.npy', "
-            f"numpy.fromfile(FILE, '{found}').astype('int32')), or set data.id_type=uint16 if they do have 16 bits."
+            f"numpy.fromfile(FILE, '{foreign}').astype('int32')), or set data.id_type=uint16 if they do have 16 bits."
         )
 
 
@@ -178,6 +182,7 @@ def _foreign_type(sample: bytes) -> str:
 
 
 def _sized(file: TokenFile, size: int, where: str, part: str = "header") -> TokenFile:
+    """Return the file. Raises DataError if its size is not what its header, index or metadata states."""
     if size != file.offset + file.tokens * file.dtype.itemsize:
         raise DataError(f"{where} has {size:,} bytes, but its {part} says {file.tokens:,} token ids; write it again.")
     return file
@@ -206,6 +211,11 @@ def _numbers(place: Place, name: str, offset: int, start: int, stop: int) -> Tok
 
 
 def _megatron(place: Place, name: str, index_size: int) -> TokenFile:
+    """Return the layout of a Megatron file from its index.
+
+    After the header, the index has each sequence's length (4 bytes), each sequence's byte offset (*pointers*, 8 bytes),
+    and each document's first sequence (*edges*, 8 bytes).
+    """
     index = index_name(name)
     where = f"{index} of '{place.source}'"
     header = place.part(index, 0, min(index_size, _PEEKED_BYTES)) if index_size else b""
@@ -233,14 +243,14 @@ def _megatron(place: Place, name: str, index_size: int) -> TokenFile:
         if following[0] < 0 or following[-1] > sequences or (np.diff(following) < 0).any():
             raise place.damaged(index)
         pointers = _numbers(place, index, pointers_at, int(following[0]), min(sequences, int(following[-1]) + 1))
-        found: Tokens = np.append(pointers // dtype.itemsize, tokens)[following - following[0]]
-        return found
+        document_ends: Tokens = np.append(pointers // dtype.itemsize, tokens)[following - following[0]]
+        return document_ends
 
     return TokenFile(name, "Megatron", dtype, tokens, documents=max(0, edges - 1), ends=ends)
 
 
 def _datatrove(place: Place, name: str, size: int, index_size: int, where: str) -> TokenFile | None:
-    """Return None if neither the index nor the metadata is there."""
+    """Return the layout of a datatrove file; None if neither its index nor its metadata is there."""
     index = index_name(name)
     documents = index_size // 8
     if documents:

@@ -62,7 +62,7 @@ class WorkFiles:
 
     def read(self, extents: Sequence[Extent]) -> bytes:
         """Return the contents, one after the other. Raises DataError for a damaged file, and deletes it."""
-        return b"".join(side_by_side(self._read, [one for one in extents if one.stop > one.start]))
+        return b"".join(side_by_side(self._read, [extent for extent in extents if extent.stop > extent.start]))
 
     def read_span(self, span: Span) -> bytes:
         """Return the bytes of a span. Raises DataError for a damaged file, and deletes it."""
@@ -71,8 +71,8 @@ class WorkFiles:
     def remember(self, name: str, result: object, extents: Iterable[Extent] = ()) -> None:
         """Write the receipt of a task. `extents` include the last one of each file that it has written."""
         sizes: dict[str, int] = {}
-        for one in extents:
-            sizes[one.file] = max(sizes.get(one.file, 0), one.stop)
+        for extent in extents:
+            sizes[extent.file] = max(sizes.get(extent.file, 0), extent.stop)
         content = json.dumps([sizes, result], default=asdict).encode()
         self.store.put(receipt_name(name), digest(content).encode() + content)
 
