@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from pydantic import SerializerFunctionWrapHandler, model_serializer
 
-from orchestrator.telemetry.report.set_losses import FIGURES, bounded_loss
+from orchestrator.telemetry.format.set_losses import FIGURES, bounded_loss
 
 MAX_FORGOTTEN = 0.25
 """The largest allowed rise of a loss, in nats per token: about one wrong answer among three short ones."""

@@ -14,8 +14,8 @@ from orchestrator.environment.output.ranges import Ranges
 from orchestrator.ledger.proofs.proven_run import ProvenRun
 from orchestrator.migrations.setting_names import NEW_NAMES, with_old_names
 from orchestrator.migrations.stored_settings import completed_sections
+from orchestrator.telemetry.format.set_losses import set_figures
 from orchestrator.telemetry.records.genesis import Genesis
-from orchestrator.telemetry.report.set_losses import set_figures
 from orchestrator.telemetry.report.step_series import STEP_PEAKS, VALIDATION_PEAKS, step_entry
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS, Measure, ThinnedSeries, can_be_thinned
 from orchestrator.telemetry.report.totals import StepFigures, StepSums, totals

@@ -27,8 +27,8 @@ from orchestrator.environment.output.files import Journal
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.other_sites import first_participants
 from orchestrator.run.participants.sample_record import SampleRecord
+from orchestrator.telemetry.format.set_losses import reported_scores
 from orchestrator.telemetry.records.run_records import records_class
-from orchestrator.telemetry.report.set_losses import reported_scores
 from orchestrator.telemetry.telemetry import AddOutputs, Telemetry, add_line_progress
 
 LIBRARY_LOG = "libraries.log"

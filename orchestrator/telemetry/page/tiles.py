@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from orchestrator.telemetry.format.padding import padding_remark
+from orchestrator.telemetry.format.set_losses import reported_scores
 from orchestrator.telemetry.format.states import group_name
 from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
 from orchestrator.telemetry.incidents.absence_style import absences_under
 from orchestrator.telemetry.page.mesh_picture import of_newest_layout
-from orchestrator.telemetry.report.set_losses import reported_scores
 
 MAX_TILES = 6
 """This many fit into one row."""

@@ -13,7 +13,7 @@ from typing import IO, Any
 
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.environment.output.ranges import Ranges
-from orchestrator.telemetry.report.set_losses import set_figures
+from orchestrator.telemetry.format.set_losses import set_figures
 from orchestrator.telemetry.report.thinned_series import Key, Measure, ThinnedSeries
 from orchestrator.telemetry.report.totals import StepFigures, StepSums
 from sharding.plan.pairs import NO_TALLY, PairTally

@@ -9,7 +9,7 @@ from typing import Any
 from actors.interface.status import Event
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.changes import shown_changes
-from orchestrator.telemetry.report.set_losses import set_figures
+from orchestrator.telemetry.format.set_losses import set_figures
 from orchestrator.telemetry.sinks.recorder import record_from
 from sharding.plan.steering import Change
 

@@ -18,7 +18,7 @@ from orchestrator.lessons.question_noise import QuestionNoise
 from orchestrator.lessons.scores import Scores
 from orchestrator.lessons.similar_questions import SimilarQuestions
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.telemetry.report.set_losses import reported_scores, set_figures
+from orchestrator.telemetry.format.set_losses import reported_scores, set_figures
 from sharding.packed_rows import is_distilled, is_symmetric
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.lessons.test_lessons import TRAIN, microbatches, model, teaching, texts  # noqa: F401 (a fixture)
