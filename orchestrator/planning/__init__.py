@@ -1,34 +1,18 @@
 """Predicts the speed of a run before it starts, and finds a good layout for its participants: `tessera plan`.
 
-For LoRA and other architectures, a GeForce card is assumed to reach 75 % of its peak, NVIDIA's other cards 40 %, and
-AMD's 22 %.
+The machines need not be at hand, so a plan rests on data sheets and counts. Each assumption is a constant beside the
+code that uses it, with its source. Begin with `planner.py`. A plan is made in this order:
 
-Each of a link's TCP connections carries 2.9 MB in a round trip. A link has up to 32, and a relayed one
-16. One relay passes on 1.1 GB/s in all. A participant's traffic and averages have the cores that its GPUs leave.
+1. `machines/` describes the participants: their speed, memory and connection.
+2. `fitting.py` and `traffic_settings.py` offer settings that need less memory or traffic, and `worth/` prices the loss
+   that these cost.
+3. `layouts/` finds the stages that fit, and who serves them. For memory, it uses the estimate that a participant checks
+   when it starts, which includes the peak during a save.
+4. `steps/` times a step of each layout: its microbatches, links, average, vote and update.
+5. `run_plan.py` chooses among the layouts, and `text/` formats the result.
 
-For a pretrained model, or with `--fastest`, the best layout has the fewest stages among those within 3 % of the
-fastest.
-
-Without flowing rounds, a new model gets exact averages unless another choice is 10 % better. With 24 machines or more,
-its local steps may get Muon.
-
-Before a club's cut, each machine measures itself, and offers 85 % of its free memory, or its whole card if nothing else
-fits.
-
-If a trial found only an upper bound for a model's worth, the plan uses that bound, and is too kind.
-
-The plan counts the kernels of the built-in decoder, without compiling, and times them by a known card's data sheet.
-
-A known card has the memory that CUDA reports, such as 23.5 GiB of an RTX 4090 or 43.9 of an L40S. A box also loses
-NCCL's buffers and a margin of 1 %.
-
-A step's time includes its microbatches, links, average, vote and update. For memory, the plan uses the estimate that a
-participant checks when it starts, which includes the peak during a save.
-
-Frozen weights and the codec of a pretrained model get fewer bits only if the model needs that to fit, or if a step gets
-faster. The plan never chooses a codec that needs a calibration.
-
-The plan of an open run has at most as many stages as the lab has machines.
+`offers.py` cuts a model for a club's machines, and `majorities/` for several labs. `trial/` trains a run's settings at
+a small size, so that a plan can use measured prices.
 """
 
 HOOK_MODULES = (

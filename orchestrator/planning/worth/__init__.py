@@ -6,4 +6,6 @@ benchmarks/studies/slow_links.md. A batch costs a factor of 1 + batch / critical
 
 Compression between stages is counted as a smaller model, by "The settings of the open run" in
 benchmarks/studies/open_runs.md, and int8 is free.
+
+If a trial has found only an upper bound for a model's worth, the plan uses that bound, and is too kind.
 """
