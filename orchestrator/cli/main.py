@@ -17,6 +17,7 @@ from orchestrator.cli.shared_flags import part_permissions
 from orchestrator.environment.arguments.pasted_ticket import packed_tickets, with_clean_ticket
 from orchestrator.environment.arguments.secret_arguments import with_piped_tickets
 from orchestrator.environment.output.standard_streams import standard_console
+from sharding.packages import hide_torchao_warnings
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -26,6 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     if "_ARGCOMPLETE" in os.environ:  # set by a shell that asks for completions
         complete(argument_parser())
+    hide_torchao_warnings()
     given = list(sys.argv[1:] if arguments is None else arguments)
     options = argparse.Namespace(paths=())
     with standard_console() as console:
