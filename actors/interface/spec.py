@@ -147,11 +147,6 @@ class ParticipantSpec(ParticipantSections):
     """Set by its process, if its shards have direct links."""
 
     @property
-    def profile(self) -> str:
-        """The network, from `mesh.profile`."""
-        return self.mesh.profile
-
-    @property
     def listed_founders(self) -> list[tuple[str, str, int]]:
         """Peer id, name and stage of each of the `founders`, by peer id; empty without their `places`."""
         pairs = zip(self.founders, self.places, strict=False)

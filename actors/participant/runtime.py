@@ -206,7 +206,7 @@ class ParticipantRuntime:
         self.gossip = GossipDriver(
             member,
             StatementSigner(spec.run_id, crypto, crypto.credential),
-            MEMBERSHIP_PROFILES[spec.profile],
+            MEMBERSHIP_PROFILES[spec.mesh.profile],
             self.transport.gossip,
             folder,
             self._view_changed,
@@ -275,7 +275,7 @@ class ParticipantRuntime:
         layout = self.spec.layout
         listed = self.spec.listed_founders
         wait = FoundersWait(
-            MAX_QUEUE_S if self.spec.site.is_awaited else MAX_GATHER_S[self.spec.profile], needs_all=True
+            MAX_QUEUE_S if self.spec.site.is_awaited else MAX_GATHER_S[self.spec.mesh.profile], needs_all=True
         )
         for extension in self.extensions:
             wait = extension.founders_wait(wait)
