@@ -17,7 +17,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from sharding.engine.process_group import keep_compiler_out_of_optimizers, set_rank_variables
+from sharding.engine.process_group import keep_compiler_out_of_optimizers
+from sharding.engine.rank_variables import set_rank_variables
 from tessera.errors import ConfigError
 
 THREADS_END_S = 2.0

@@ -22,7 +22,8 @@ from sharding.block_layers import BlockKind, BlockLayers, LayerType
 from sharding.block_source import SourceError
 from sharding.config import ModelConfig
 from sharding.custom_block.batching import check_buffers, check_draws, check_rows
-from sharding.custom_block.trials import FEWEST_TOKENS, BlockTrials, PlainLayers
+from sharding.custom_block.plain_layers import PlainLayers
+from sharding.custom_block.trials import FEWEST_TOKENS, BlockTrials
 from sharding.model.block_runner import mask_argument, takes_text_mask
 from sharding.model.blocks import Attention
 from sharding.model.keyed_draws import draws_numbers

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from sharding.config import OptimizerConfig, ParameterGroup
+from sharding.custom_optimizer.global_seeds import seeded_globally
 from sharding.custom_optimizer.optimizer import CustomOptimizer, made_up, step_with_made_up_gradients
 from sharding.custom_optimizer.optimizer_trial import unrestored_sentence
 from sharding.custom_optimizer.restore_trial import MATRIX, SAMPLES, unsaved_attributes, with_saved_attributes
-from sharding.custom_optimizer.whole_updates import seeded_globally
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.modes import has_modes
 from sharding.plan.optimizer_traits import Run, outer_traits, traits

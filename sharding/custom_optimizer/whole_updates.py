@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import logging
 import math
-import random
-import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from sharding.custom_optimizer.global_seeds import seed_from, seeded_globally
 from sharding.custom_optimizer.optimizer import CustomOptimizer
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.optimizer_state import OptimizerState, Saved, check_saved
@@ -103,7 +100,7 @@ class WholeUpdates:
         else:
             first = next(iter(self._parameters.values()))
             assert first.grad is not None
-            with seeded_globally(_seed_from(first, first.grad)):
+            with seeded_globally(seed_from(first, first.grad)):
                 optimizer.step()
         for parameter in self._parameters.values():
             parameter.grad = None
@@ -208,31 +205,3 @@ def _share(shapes: Mapping[str, tuple[int, ...]], ranks: int) -> dict[str, int]:
         rank_of[name] = rank
         elements[rank] += math.prod(shapes[name])
     return rank_of
-
-
-# Makes the steps of a custom optimizer repeatable that draws from a global generator, as stochastic rounding does.
-
-
-def _seed_from(weights: Tensor, gradient: Tensor) -> int:
-    """Return a seed that differs between steps and between replicas, and that a resumed run finds again."""
-    return zlib.crc32(repr((float(weights.sum()), float(gradient.sum()))).encode())
-
-
-@contextmanager
-def seeded_globally(seed: int) -> Iterator[None]:
-    """Let the generators of torch, NumPy and Python begin with this seed meanwhile."""
-    of_python = random.getstate()
-    of_numpy = np.random.get_state()
-    generators = [torch.default_generator, *torch.cuda.default_generators]  # those of GPUs exist once one is used
-    of_torch = [generator.get_state() for generator in generators]
-    random.seed(seed)
-    np.random.seed(seed)
-    for generator in generators:
-        generator.manual_seed(seed)
-    try:
-        yield
-    finally:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
-        for generator, state in zip(generators, of_torch, strict=True):
-            generator.set_state(state)

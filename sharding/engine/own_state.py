@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -33,6 +33,7 @@ from sharding.engine.named_state import (
 from sharding.engine.redistribution import Redistribution
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.engine.stage_pairs import StagePairs
+from sharding.engine.state_shares import Window, are_shares, in_rows, slices_of, windows
 from sharding.engine.weight_update import WeightUpdate
 from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.parallel.local_ranks import LocalRanks
@@ -40,11 +41,6 @@ from sharding.parallel.pieces import Piece
 
 _Slices = list[tuple[StateSlice, Tensor]]
 _Read = Callable[[Sequence[StateSlice]], Generator[tuple[Any, Tensor]]]
-
-_SHARE = 1 << 21
-"""The elements that a rank loads at once, and its share of a window: 8 MiB."""
-_SMALLEST_SHARE = 1 << 16
-"""Fewer ranks divide a small window, since each share costs an entry in an index."""
 
 
 class SavedState(Protocol):
@@ -157,7 +153,7 @@ class OwnState:
             return [(whole, _on_host(holding.get()))] if self._rank == (holding.owner or 0) else []
         if not math.prod(whole.shape):
             return [(whole, torch.empty(whole.shape))] if self._rank == 0 else []
-        if _are_shares(holding.pieces, whole.shape):
+        if are_shares(holding.pieces, whole.shape):
             piece = holding.pieces[self._rank]
             return _sliced(whole, piece, _on_host(holding.own())) if piece else []
         slices: _Slices = []
@@ -237,7 +233,7 @@ class OwnState:
         targets: list[Tensor] = []
         for whole, holding in tensors:
             if piece := holding.pieces[self._rank]:
-                slices = [one for rows in _in_rows(piece, whole.shape) for one in _slices_of(whole, rows)]
+                slices = [one for rows in in_rows(piece, whole.shape) for one in slices_of(whole, rows)]
                 wanted += slices
                 targets += torch.split(holding.own(), [math.prod(one.sizes) for one in slices])
         with contextlib.closing(read(wanted)) as found:
@@ -248,7 +244,7 @@ class OwnState:
         self, read: _Read, tensors: Sequence[tuple[StateSlice, DividedTensor]], exchange: Agreement
     ) -> None:
         steps = [
-            (holding, window, _slices_of(whole, window.shares[self._rank]))
+            (holding, window, slices_of(whole, window.shares[self._rank]))
             for whole, holding in tensors
             for window in windows(holding.pieces, whole.shape)
         ]
@@ -281,7 +277,7 @@ class OwnState:
 
 def _travels(whole: StateSlice, holding: Holding) -> bool:
     """Whether ranks may have to pass each other elements of a tensor."""
-    return isinstance(holding, DividedTensor) and not _are_shares(holding.pieces, whole.shape)
+    return isinstance(holding, DividedTensor) and not are_shares(holding.pieces, whole.shape)
 
 
 def _on_host(values: Tensor) -> Tensor:
@@ -290,7 +286,7 @@ def _on_host(values: Tensor) -> Tensor:
 
 def _sliced(whole: StateSlice, piece: Piece, values: Tensor) -> _Slices:
     """Return the slices of a piece with views of its flat values."""
-    slices = _slices_of(whole, piece)
+    slices = slices_of(whole, piece)
     parts = torch.split(values, [math.prod(one.sizes) for one in slices])
     return [(one, part.view(one.sizes)) for one, part in zip(slices, parts, strict=True)]
 
@@ -307,74 +303,3 @@ def _noting_unknown(read: _Read, unknown: set[str]) -> _Read:
                 yield one, values
 
     return noting
-
-
-# Which elements of a tensor each local rank saves and loads: its *share*. The shares cover the tensor exactly once.
-#
-# A share is a range of the flattened tensor, so that it is one range of a file, too. Mostly that is the piece which the
-# rank holds. If ranks hold the same elements, or columns, the tensor is cut into windows of whole rows. The ranks
-# divide each window, and pass each other what they lack.
-
-
-@dataclass(frozen=True)
-class Window:
-    """Some rows of a tensor. Both fields have one piece for each rank."""
-
-    held: tuple[Piece, ...]
-    shares: tuple[Piece, ...]
-
-
-def _are_shares(pieces: Sequence[Piece], shape: Sequence[int]) -> bool:
-    """Whether the pieces that the ranks hold of a tensor can be their shares."""
-    return not any(piece.columns for piece in pieces) and sum(map(len, pieces)) == math.prod(shape)
-
-
-def windows(pieces: Sequence[Piece], shape: Sequence[int]) -> Iterator[Window]:
-    """Yield the windows of a tensor of which the ranks hold these pieces."""
-    width = math.prod(shape[1:])
-    for rows in _in_rows(Piece(0, math.prod(shape)), shape, len(pieces)):
-        held = tuple(piece.common(rows) for piece in pieces)
-        # Columns have to travel anyway, so ranks that hold none of them take a share of the work, too.
-        has_columns = any(piece.columns for piece in held)
-        ranks = [rank for rank, piece in enumerate(held) if piece or has_columns]
-        ranks = ranks[: max(1, len(rows) // _SMALLEST_SHARE)]
-        bounds = [rows.start + len(rows) // width * at // len(ranks) * width for at in range(len(ranks) + 1)]
-        shares = [Piece()] * len(pieces)
-        for at, rank in enumerate(ranks):
-            shares[rank] = Piece(bounds[at], bounds[at + 1])
-        yield Window(held, tuple(shares))
-
-
-def _in_rows(piece: Piece, shape: Sequence[int], ranks: int = 1) -> Iterator[Piece]:
-    """Cut a range of a flattened tensor between its rows, into what this many ranks load at once."""
-    if not piece:
-        return
-    width = math.prod(shape[1:])
-    step = ranks * max(1, _SHARE // width) * width
-    for start in range(piece.start - piece.start % step, piece.stop, step):
-        yield Piece(max(start, piece.start), min(start + step, piece.stop))
-
-
-def _slices_of(whole: StateSlice, piece: Piece) -> list[StateSlice]:
-    """Return the slices that have a range of a flattened tensor, in order. Each of them is a range, too."""
-    boxes = _boxes(whole.shape, piece.start, piece.stop)
-    return [replace(whole, offsets=offsets, sizes=sizes) for offsets, sizes in boxes]
-
-
-def _boxes(shape: tuple[int, ...], start: int, stop: int) -> Iterator[tuple[tuple[int, ...], tuple[int, ...]]]:
-    """Yield offsets and sizes of the rest of a row, of whole rows, and of the beginning of a row."""
-    if not shape and start < stop:
-        yield (), ()
-        return
-    inner = shape[1:]
-    width = math.prod(inner)
-    while start < stop:
-        row, column = divmod(start, width)
-        if not column and (rows := (stop - start) // width):
-            yield (row, *(0 for _ in inner)), (rows, *inner)
-            start += rows * width
-            continue
-        end = min(width, column + stop - start)
-        for offsets, sizes in _boxes(inner, column, end):
-            yield (row, *offsets), (1, *sizes)
-        start += end - column

@@ -2,7 +2,7 @@
 
 Each expert has its own linear layers, so its matrices are read, quantised and updated like all others. Trained ones are
 computed as one grouped product; see `sharding.parallel.grouped_linear`. Of frozen ones, only those in use are ever
-dequantised: on a GPU in groups, see `_expert_groups`. A group is copied and widened first, so decoding, whose time is
+dequantised: on a GPU in groups, see `expert_groups`. A group is copied and widened first, so decoding, whose time is
 that of reading the weights, takes each expert alone.
 
 Expert and tensor parallel ranks each hold some whole experts; see `place_experts`.
@@ -12,16 +12,14 @@ Legend: N tokens, K experts of each token, R rows (N x K), E experts, D hidden s
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from sharding.parallel.frozen import ALWAYS_FUSED_ROWS, DenseMatrix, FrozenMatrix
+from sharding.generic.frozen_experts import ExpertGroup, expert_groups, grouped_product
+from sharding.parallel.frozen import ALWAYS_FUSED_ROWS, DenseMatrix
 from sharding.parallel.group import ALONE, RankGroup
 from sharding.parallel.grouped_linear import GroupedLinear, SortedRows
 from sharding.parallel.layers import ColumnParallelLinear
@@ -31,9 +29,6 @@ from sharding.plan.expert_split import held_experts
 from sharding.plan.frozen_sizes import experts_in_a_group
 
 MATRICES = ("gate_up_proj", "up_proj", "down_proj")
-
-SMALL_ROWS = 32
-"""A product of so few rows takes as long as reading its matrix, so padding up to them costs nothing."""
 
 
 def is_fused(module: nn.Module) -> bool:
@@ -143,7 +138,7 @@ class _Rows(SortedRows):
     def groups(self, most: int) -> list[ExpertGroup]:
         """Return the groups with at most this many experts."""
         if most not in self._groups:
-            self._groups[most] = _expert_groups(self.counts, most, self.experts_R.device)
+            self._groups[most] = expert_groups(self.counts, most, self.experts_R.device)
         return self._groups[most]
 
 
@@ -175,7 +170,7 @@ class ExpertLinears(GroupedLinear):
         most = experts_in_a_group(first.in_features * first.out_features)
         if works_in_groups(x_RI) and most > 1 and not is_decoding:
             matrices = [layer.frozen or DenseMatrix(layer.weight) for layer in layers]
-            return _grouped_product(x_RI, matrices, rows.groups(most))
+            return grouped_product(x_RI, matrices, rows.groups(most))
         inputs = torch.split(x_RI, [rows.counts[expert] for expert in used])
         # This skips the layers' hooks, in which ZeRO 3 would wait for ranks that use other experts.
         return torch.cat([layers[expert].forward(own) for expert, own in zip(used, inputs, strict=True)])
@@ -247,78 +242,3 @@ class _BiasOfRows(torch.autograd.Function):
         g_RO = gradients[0]
         is_own_ER = torch.arange(ctx.experts, device=g_RO.device)[:, None] == ctx.experts_R
         return is_own_ER.to(g_RO.dtype) @ g_RO, None
-
-
-# Multiplies rows by the frozen matrices of many experts with few calls, for which a GPU would otherwise wait.
-#
-# Experts with about equally many rows form a group. Its matrices are widened by one call, its rows are padded to the
-# same number, and one `bmm` computes it. `grouped_mm` would need no padding, but not every card and type has its
-# kernel.
-#
-# Legend: R rows, I inputs, O outputs, G experts of a group, M rows of its busiest one.
-
-
-@dataclass(frozen=True)
-class ExpertGroup:
-    """The experts of one `bmm`."""
-
-    experts: list[int]
-    read: Tensor
-    """The row of the input for each of the G x M padded rows."""
-    written: Tensor
-    """The same for the output, which has one more row for all padding."""
-
-
-def _expert_groups(rows: Sequence[int], most: int, device: torch.device) -> list[ExpertGroup]:
-    """Divide the experts that have rows into groups of at most `most`. Padding at most doubles a large product.
-
-    `rows` has the number of rows of each expert, and the rows are sorted by expert.
-    """
-    members: list[list[int]] = []
-    for expert in sorted(filter(rows.__getitem__, range(len(rows))), key=rows.__getitem__, reverse=True):
-        if members and len(members[-1]) < most and rows[members[-1][0]] <= max(SMALL_ROWS, 2 * rows[expert]):
-            members[-1].append(expert)
-        else:
-            members.append([expert])
-    counts = np.array(rows)
-    starts = counts.cumsum() - counts
-    total = counts.sum()
-    places = []
-    for experts in members:
-        steps_M = np.arange(rows[experts[0]])
-        places.append(np.where(steps_M < counts[experts, None], starts[experts, None] + steps_M, total).ravel())
-    written = torch.from_numpy(np.concatenate(places)).to(device)
-    sizes = [len(one) for one in places]
-    read = written.clamp(max=int(total) - 1)
-    return list(map(ExpertGroup, members, torch.split(read, sizes), torch.split(written, sizes), strict=False))
-
-
-def _grouped_product(x_RI: Tensor, matrices: Sequence[FrozenMatrix], groups: Sequence[ExpertGroup]) -> Tensor:
-    """Return each row times the transposed matrix of its expert, [R, O], with a backward pass for the rows."""
-    y_RO: Tensor = _GroupedProduct.apply(x_RI, matrices, groups)
-    return y_RO
-
-
-class _GroupedProduct(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x_RI: Tensor, matrices: Sequence[FrozenMatrix], groups: Sequence[ExpertGroup]) -> Tensor:
-        ctx.matrices = matrices
-        ctx.groups = groups
-        return _multiply(x_RI, matrices, groups, is_forward=True)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return _multiply(gradients[0], ctx.matrices, ctx.groups, is_forward=False), None, None
-
-
-def _multiply(
-    x: Tensor, matrices: Sequence[FrozenMatrix], groups: Sequence[ExpertGroup], *, is_forward: bool
-) -> Tensor:
-    y = x.new_empty(len(x) + 1, matrices[0].shape[0 if is_forward else 1])
-    for group in groups:
-        first, *others = (matrices[expert] for expert in group.experts)
-        weights_GOI = first.stacked(others, x)
-        padded = x.index_select(0, group.read).view(len(group.experts), -1, x.shape[1])
-        y.index_copy_(0, group.written, torch.bmm(padded, weights_GOI.mT if is_forward else weights_GOI).flatten(0, 1))
-        del weights_GOI  # before the next group is widened
-    return y[:-1]

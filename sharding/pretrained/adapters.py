@@ -12,7 +12,7 @@ import numpy as np
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
-from sharding.pretrained.files import ADAPTER_CONFIG, INDEX, SINGLE, file_hash
+from sharding.pretrained.files import INDEX, SINGLE, file_hash
 from sharding.pretrained.hub import (
     HUB_NAME,
     PretrainedError,
@@ -25,6 +25,7 @@ from sharding.pretrained.hub import (
 from sharding.pretrained.names import TOKEN_ROWS, is_adapter
 from sharding.pretrained.stage_tensors import parameter_shapes, stored_place
 from sharding.pretrained.stored import stored_tensors
+from sharding.pretrained.unreadable_models import ADAPTER_CONFIG
 from sharding.pretrained.value_types import PLAIN, Floats
 
 WEIGHTS = "adapter_model.safetensors"

@@ -16,13 +16,17 @@ from checkpoint.sealing.format.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.seals.sealed_run import with_trustees
 from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
 from orchestrator.data.formats.formats import read_file
 from orchestrator.run.features.extension import check_extensions
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.telemetry.optional_trackers import check_trackers
 from orchestrator.telemetry.records.run_records import LEDGER, records_class
+from sharding.config import OptimizerConfig
 from sharding.extensions import MissingExtensionError
+from sharding.pretrained.model_settings import new_model_settings
+from tessera.own_parts import with_optimizers
 from tessera.runs import check_command
 from tests.actors.transport.helpers import chat, close, pair
 from tests.checkpoint.support.small_checkpoint import assert_restores, save
@@ -180,3 +184,15 @@ def test_a_plain_training_that_saves_imports_none_of_them(tmp_path):
     assert list((tmp_path / "store").rglob("*.distcp"))
     loaded = {name for name in modules if is_within(name, UNUSED_BY_A_PLAIN_TRAINING)}
     assert loaded - {*UNUSED_BY_A_PLAIN_TRAINING} == set()
+
+
+def test_a_family_of_transformers_is_refused_without_its_extension(no_extensions):
+    no_extensions()
+    with pytest.raises(MissingExtensionError, match=r"The model gemma\.json needs an extension"):
+        new_model_settings("gemma.json", {"model_type": "gemma"}, 256, 0)
+
+
+def test_a_custom_optimizer_is_refused_without_its_extension(no_extensions):
+    no_extensions()
+    with pytest.raises(MissingExtensionError, match="A custom optimizer needs an extension"):
+        with_optimizers(RunConfig(optimizer=OptimizerConfig(name="lion")))

@@ -23,8 +23,8 @@ from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
 from orchestrator.artifacts.saved.kept_stores import store_named
 from orchestrator.artifacts.saved.places import nearby
 from orchestrator.artifacts.seals.doubts import Doubts, newest_undoubted, own_public_key
-from sharding.pretrained.files import has_gguf, other_weights
 from sharding.pretrained.hub import hub_name_in
+from sharding.pretrained.unreadable_models import has_gguf, other_weights
 
 REPORT = "report.json"
 MAX_REPORT_BYTES = 256 << 20

@@ -40,7 +40,7 @@ from checkpoint.states import joint_state_file
 from checkpoint.states.state_file import write_state
 from checkpoint.storage.store import Store
 from sharding.config import DENSE, AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.engine import own_state, stage_slice
+from sharding.engine import own_state, stage_slice, state_shares
 from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.local_config import LocalConfig
@@ -270,7 +270,7 @@ class Rank:
         load_windows = own_state.OwnState._load_windows
         with (
             mock.patch.object(own_state.OwnState, "_pass_on", noting("restore", own_state.OwnState._pass_on)),
-            mock.patch.object(own_state, "_SMALLEST_SHARE", 1),
+            mock.patch.object(state_shares, "_SMALLEST_SHARE", 1),
             self.only_last(
                 own_state.OwnState,
                 "_load_windows",
@@ -322,7 +322,7 @@ class Rank:
 def main():
     rank, world_size, folder, *cases = sys.argv[1:]
     worker = Rank(int(rank), int(world_size), Path(folder))
-    vars(own_state).update(_SHARE=100, _SMALLEST_SHARE=20)  # so that a tiny tensor has several windows
+    vars(state_shares).update(_SHARE=100, _SMALLEST_SHARE=20)  # so that a tiny tensor has several windows
     vars(state_saver).update(SNAPSHOT_BLOCK_BYTES=BLOCK_BYTES)
     vars(joint_part).update(WriteSizes=lambda: SIZES)
     found = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.config.loading import load
-from sharding.engine import card_room
+from sharding.engine import slower_ways
 from sharding.plan.memory import Microbatches
 from sharding.plan.partition import partition
 
@@ -19,13 +19,13 @@ SETTINGS = [
 
 @pytest.fixture
 def line(monkeypatch):
-    monkeypatch.setattr(card_room, "_seconds_per_byte", lambda device: 1 / 14e9)
+    monkeypatch.setattr(slower_ways, "_seconds_per_byte", lambda device: 1 / 14e9)
 
     def with_room(room_gib, planned_gib, *settings):
         run = load(None, [*SETTINGS, *settings])
         stage = partition(run.model, 4, [8, 8, 8, 8])[0]
         work = Microbatches(8, 4096, 1)
-        return card_room.slower_way(run, stage, "cuda", work, round(room_gib * GIB), round(planned_gib * GIB))
+        return slower_ways.slower_way(run, stage, "cuda", work, round(room_gib * GIB), round(planned_gib * GIB))
 
     return with_room
 

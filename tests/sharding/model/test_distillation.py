@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn.functional import kl_div
 
-from sharding.model.head import mean_divergence
+from sharding.model.divergence import mean_divergence
 from sharding.parallel.group import TensorParallelGroup
 
 
