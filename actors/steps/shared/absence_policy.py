@@ -1,4 +1,9 @@
-"""What the run makes of a member that is absent. See `policies.py` for how an extension supplies its own answers."""
+"""The policy for absent members: who keeps a seat, who may leave, and what the run waits for.
+
+The protocol's parts ask `context.absence` whenever a member goes, restarts or wants to join. The defaults here suit a
+cluster, whose lost nodes are replaced. A club, whose machines are switched off and come back, overrides them. See
+`policies.py` for how an extension does that.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ class Requests(Protocol):
 
 
 class AbsencePolicy:
-    """A member that goes is gone, as a cluster's node is, and another takes its place. `club/` overrides it."""
+    """The default: a member that goes is gone for good, and another takes its place. `club/` overrides it."""
 
     voter_timeouts = 6.0
     """The time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more
@@ -87,10 +92,10 @@ class AbsencePolicy:
         return generation > known
 
     def member_reported(self, peer: str, generation: int, requests: Requests) -> None:
-        """A member has reported from the generation that has its seat."""
+        """Called when a member has reported from the generation that has its seat."""
 
     def peer_lost(self, peer: str, requests: Requests) -> None:
-        """A peer cannot be reached. Its requests stay, since the same process may be back in a moment."""
+        """Called when a peer cannot be reached. Its requests stay, since the same process may be back in a moment."""
 
     # Other runs
 

@@ -1,4 +1,8 @@
-"""Flat float32 vectors, the chunks in which they travel, and their hashes."""
+"""Flat float32 vectors, the chunks in which they travel, and their hashes.
+
+A stage's gradient or state is one flat vector, which is cut into *chunks* to be averaged or fetched. All replicas must
+cut it alike and hash it alike, because a decision names an average by the hashes of its chunks.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ Chunk = npt.NDArray[Any]
 
 @dataclass(frozen=True)
 class KeptGradient:
-    """Stands for a gradient that stays in the shards, because no other participant needs it."""
+    """A placeholder for a gradient that stays in the shards, because no other participant needs its values."""
 
     number: int
     """The number of the first request that it has answered. Equal numbers mean equal values."""
@@ -42,7 +46,10 @@ SHORT = 1 << 15
 
 def chunk_size(length: int, replicas: int) -> int:
     """Return the elements of one chunk, so that every replica owns an equal part of a short vector too."""
-    chunks = replicas * min(TURNS, max(1, length // (replicas * SHORT))) if replicas > 1 else 1
+    # Each replica gets up to `TURNS` chunks, as long as these have at least `SHORT` elements.
+    chunks = 1
+    if replicas > 1:
+        chunks = replicas * min(TURNS, max(1, length // (replicas * SHORT)))
     return max(1, min(largest_chunk(length), math.ceil(length / chunks)))
 
 
@@ -77,7 +84,7 @@ def sum_of_squares(values: npt.NDArray[Any]) -> float:
 
 
 def squares_by_rows(values: npt.NDArray[Any]) -> float:
-    """Return the sum of a vector's squares. Each row of `SHORT_ROW` values is added in the vector's own type.
+    """Return the sum of a vector's squares. Each row of `SHORT_ROW` values is added in the vector's own dtype.
 
     This is a MeshActor's only call of BLAS. A long row would wake its threads, which spin afterwards, and take the
     cores from TLS and from the shards. NumPy's own loops take twice as long.
@@ -115,7 +122,7 @@ def average_digest(hashes: Iterable[bytes]) -> str:
 
 
 def as_checksum(hashed: str) -> str:
-    """Mark a hash of parameters as one that finds only faults. It keeps its length."""
+    """Mark a hash of parameters as a checksum, which detects faults but not lies. The length stays the same."""
     return "s" + hashed[1:]
 
 
@@ -130,7 +137,7 @@ def same_squares(one: float, other: float, tolerance: float = 1e-6) -> bool:
 
 
 def tensors_digest(tensors: Sequence[npt.NDArray[Any]]) -> bytes:
-    """Return the hash of the tensors of a message, whose shapes and types are known."""
+    """Return the hash of the tensors of a message, whose shapes and dtypes are known."""
     hasher = blake3(bytes([len(tensors)]))
     for array in tensors:
         hasher.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)

@@ -63,7 +63,10 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
 
 
 def best_of_record(context: StepContext, record: CommitRecord, next_commit: int, *, is_saved: bool) -> BestStep | None:
-    """Return `best_after` for a step with this record. It also ends the run if the record has its lesson as learned."""
+    """Return `best_after` for a step with this record.
+
+    A run that teaches a lesson also ends here, if the record's losses show that the lesson is learned.
+    """
     best = best_after(context, record.validation_loss, next_commit, is_saved=is_saved)
     setup = context.setup
     has_trained = setup.codec_steps.updates_before(context.step) > setup.optimizer.schedule_start
@@ -89,5 +92,7 @@ def best_error(context: StepContext, decision: Decision) -> str:
     """Return why a proposal must not be accepted, or nothing. Whether a checkpoint exists is the leader's word."""
     allowed = [best_after_rollback(context.decision.best, decision.step)]
     if decision.record is not None:
-        allowed = [best_of_record(context, decision.record, decision.step, is_saved=one) for one in (False, True)]
+        allowed = [
+            best_of_record(context, decision.record, decision.step, is_saved=is_saved) for is_saved in (False, True)
+        ]
     return "" if decision.best in allowed else "its best step does not follow from the validations"

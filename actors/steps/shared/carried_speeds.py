@@ -1,4 +1,6 @@
-"""What a replica can carry if it has memory for only so many microbatches. Pure functions.
+"""Limits a replica's measured speed by the number of microbatches that it has memory for. Pure functions.
+
+Plans and the assignment of stages use these *carried* speeds in deep pipelines, where the measured ones mislead.
 
 By Little's law, its rate is at most those microbatches over the time for which it keeps each. That is the trip to the
 last stage and back, so a fast replica of an early stage is worth less than it measures.
@@ -36,6 +38,7 @@ def trip_times(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0)
         transit_s: the further time of a whole trip. Each boundary is taken to have an equal share of it.
     """
     hop = transit_s / setup.tokens_per_microbatch / max(1, len(times) - 1)
+    # From the last stage backwards: the passes of this stage and all later ones, and the boundaries between them.
     trips = [QUEUEING * passes + hops * hop for hops, passes in enumerate(accumulate(reversed(times)))]
     return trips[::-1]
 

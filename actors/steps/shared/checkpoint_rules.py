@@ -17,14 +17,20 @@ def is_guest(context: StepContext, peer: str) -> bool:
 
 
 def has_store(context: StepContext, peer: str) -> bool:
-    """Whether a participant can use the store. Until it has said so, it is like this one; a guest only if sealed."""
+    """Whether a participant can use the store.
+
+    Until a peer has said so, assume that it can if this participant can. Assume that of a guest only if the store is
+    sealed (encrypted).
+    """
     own = context.setup.checkpoint_interval > 0
     if peer == context.me.peer_id:
         return own
     if not context.trust.may_use_store(peer):
         return False
-    said = context.peers.stores.get(peer)
-    return own and (context.setup.checkpoint.is_sealed or not is_guest(context, peer)) if said is None else said
+    declared = context.peers.stores.get(peer)
+    if declared is not None:
+        return declared
+    return own and (context.setup.checkpoint.is_sealed or not is_guest(context, peer))
 
 
 def others_have_store(context: StepContext) -> bool:
@@ -39,7 +45,7 @@ def is_step_saved(context: StepContext) -> bool:
 
 
 def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
-    """Return the holders of a commit that get a part of its checkpoint, in order -> stage.
+    """Return peer -> stage for the holders of a commit that write a part of its checkpoint, ordered by peer id.
 
     Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
     """
@@ -65,4 +71,4 @@ def is_last_with_store(context: StepContext, peer: str) -> bool:
     """Whether no checkpoint could be written if this member left its stage."""
     member = context.view.member(peer)
     replicas = context.view.replicas(member.stage) if member is not None else ()
-    return [one.peer_id for one in replicas if has_store(context, one.peer_id)] == [peer]
+    return [replica.peer_id for replica in replicas if has_store(context, replica.peer_id)] == [peer]

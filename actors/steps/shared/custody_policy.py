@@ -1,4 +1,9 @@
-"""Who keeps a stage's state and passes it on. See `policies.py` for how an extension supplies its own answers."""
+"""The policy for who keeps a stage's state, provides it to others and saves it.
+
+The parts that fetch, provide, save and check a state ask `context.custody`. By default all replicas are equal. An open
+run overrides that, because it relies on *holders*, trusted members that keep a stage's state while strangers compute. A
+*fetcher* is a replica that is catching up. See `policies.py` for how an extension supplies its answers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ class CustodyPolicy:
         return True
 
     def history_keepers(self, replicas: Iterable[str]) -> list[str]:
-        """Return those that keep earlier averages even if nobody is fetching. That costs memory, so none does."""
+        """Return the replicas that keep earlier averages even if nobody is fetching: none, as that costs memory."""
         return []
 
     def always_asked(self, able: Sequence[str]) -> list[str]:
@@ -43,7 +48,7 @@ class CustodyPolicy:
         return True
 
     def most_fetchers(self, peer: str, usual: int) -> float:
-        """Return how many may be fetching here when a peer is still taken on."""
+        """Return the limit on simultaneous fetchers at this replica, up to which it still accepts this peer."""
         return usual
 
     def kept_averages(self, usual: int) -> int:
@@ -57,7 +62,7 @@ class CustodyPolicy:
         return configured
 
     def checkpoint_writers(self, stages: dict[str, int]) -> dict[str, int]:
-        """Return those of these replicas, each with its stage, that write. The more do, the smaller each part is."""
+        """Return peer -> stage for the replicas that write a checkpoint. The more do, the smaller each part is."""
         return stages
 
     # Waiting for it
@@ -67,10 +72,10 @@ class CustodyPolicy:
         return usual_s
 
     def view_changed(self) -> None:
-        """A slot has begun, in which stages may have other members."""
+        """Called when a slot has begun, in which stages may have other members."""
 
     def link_changed(self, peer: str) -> None:
-        """A peer has come into reach, or has gone out of it."""
+        """Called when a peer has come into reach, or has gone out of it."""
 
     # Computing a pass again, to check it
 

@@ -1,4 +1,9 @@
-"""Effects: what the step protocol wants done, in order. Each docstring names the event that answers it, if any."""
+"""Effects: the actions that the step protocol asks its caller to carry out, in order.
+
+The protocol does no I/O itself. `StepProtocol.handle` returns these values, and the participant sends the messages,
+drives its shards and writes to disk. A result comes back as one of the events in `events.py`, which each docstring
+names. An effect's `number` is repeated in its answer, so that a stale answer can be recognised.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +65,7 @@ class Recompute:
     perturbed: bool = False
     """With a little noise, as another machine's rounding adds."""
     given_digest: bytes = b""
-    """The hash that token ids from the corpus must have, if any. Else the results are no numbers."""
+    """The hash that token ids from the corpus must have, if any. If they do not, the results are not numbers."""
 
 
 @dataclass(frozen=True)
@@ -80,13 +85,13 @@ class Steer:
 
 @dataclass(frozen=True)
 class PartRounding:
-    """How a replica is going to round its part of an average. A card may do that while it exports the part."""
+    """How a replica is going to round its part of an average. A GPU may do that while it exports the part."""
 
     replicas: int
     """The number of replicas for which the chunks are cut."""
     key: tuple[int, int]
     size: int
-    """The bytes of the chunks that a card rounds: `AverageFormat.card_bytes`."""
+    """The bytes of the chunks that a GPU rounds: `AverageFormat.card_bytes`."""
 
 
 @dataclass(frozen=True)
@@ -110,7 +115,7 @@ class InnerStep:
     """Update this replica's own weights with the gradients that it has counted since the last such step."""
 
     step: int
-    """Whose learning rate it has."""
+    """The step whose learning rate is used."""
     drops_rest: bool = False
     """Whether the microbatches up to this step that still wait for their gradients are given up."""
 
@@ -263,7 +268,7 @@ class SavePart:
     ends_early: bool = False
     """Whether the run stops at this commit, before `train.steps`."""
     moments: bool = True
-    """Whether it has those of the inner optimizer."""
+    """Whether the part includes the moments of the inner optimizer."""
 
 
 @dataclass(frozen=True)
@@ -422,9 +427,9 @@ class AverageGradient:
 
     step: int
     number: int
-    """That of the `ExportGradient`, and of the `KeptGradient` that stands for the result."""
+    """The number of the `ExportGradient`, and of the `KeptGradient` that stands for the result."""
     attempt: tuple[int, ...]
-    """The same at all these replicas, and at no other time."""
+    """Identifies this attempt: it is the same at all these replicas, and never used again."""
     replicas: tuple[str, ...]
 
 

@@ -1,4 +1,8 @@
-"""What the step protocol knows of direct links: where a participant's ranks listen, and what stands for a tensor."""
+"""The step protocol's view of direct links: the addresses of a participant's ranks, and handles for tensors.
+
+Inside one cluster, tensors go from device to device. Participants tell each other their `Endpoint`, to form such links.
+A message then carries only a small `Handle`, with which the receiver's shards pull the tensor.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ class Endpoint:
     addresses: tuple[str, ...]
     """`host:port` of each rank."""
     secret: bytes = field(repr=False)
-    """A rank serves only those who show it."""
+    """A rank serves only peers that present this secret."""
     device: str = "cpu"
     """The kind of the devices. Only ranks of one kind can be linked."""
     tensor_parallel: int = 1

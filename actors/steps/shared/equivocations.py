@@ -1,6 +1,7 @@
-"""Leaders that make two proposals with one ballot. Their signatures prove it, so a decision removes them for good.
+"""Detects a leader that *equivocates*: that signs two different proposals with one ballot.
 
-A voter sees one proposal of a lying leader, as each gets its own. So voters tell the next leader what they have seen.
+A lying leader sends each voter only one of its proposals. So voters tell the next leader what they have seen, and that
+leader compares. The two signatures prove the lie, and a decision then removes the liar for good.
 """
 
 from __future__ import annotations
@@ -37,5 +38,5 @@ def removals_error(
     for peer, proof in after.items():
         if peer not in before and not context.proofs.proves_lie(peer, proof):
             return f"nothing proves that {context.name(peer)} has lied"
-    back = sorted(after.keys() & set(members))
-    return f"{context.name(back[0])} has lied, and would have a vote" if back else ""
+    returning = sorted(after.keys() & set(members))
+    return f"{context.name(returning[0])} has lied, and would have a vote" if returning else ""

@@ -1,4 +1,8 @@
-"""Events: what the step protocol reacts to. Its answers are in `effects`."""
+"""Events: the inputs of the step protocol, which the participant passes to `StepProtocol.handle` one at a time.
+
+An event is a peer's message, a change of who is reachable, a user's request, the passing of time, or the result of an
+effect (see `effects.py`). *Shards* are the processes that compute this participant's stage on its devices.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +146,7 @@ class Computed:
     size: float = -1.0
     """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
     turn: float = -1.0
-    """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
+    """1 minus the cosine between that activation's mean over its tokens and earlier ones; negative if unmeasured."""
     tally: PairTally = NO_TALLY
     """The margins of the microbatch, on the last stage of a preference-tuning run."""
     not_finite: NotFinite | None = None
@@ -154,7 +158,7 @@ class Computed:
     origin: Origin | None = field(default=None, kw_only=True)
     """Where a traced job's result has first been not finite."""
     named_sums: NamedSums = NO_SUMS
-    """Those of the microbatch, after its backward pass."""
+    """The named sums of the microbatch, after its backward pass."""
 
 
 @dataclass(frozen=True)
@@ -181,7 +185,7 @@ class GradientExported:
     squares: float = 0.0
     """Sum of the squares of the values, in a run that checks work. In any run, it is finite only if they all are."""
     rounded: Chunk | None = None
-    """The bytes that `ExportGradient.rounding` describes, if a card has rounded the values."""
+    """The bytes that `ExportGradient.rounding` describes, if a GPU has rounded the values."""
     has_room: bool = True
     """For a gradient that `stays`: whether the devices have the memory for its average."""
 
@@ -225,7 +229,7 @@ class GradientAveraged:
     number: int
     sum_of_squares: float = 0.0
     checksum: int = 0
-    """That of its bits, modulo 2^64."""
+    """The checksum of the average's bits, modulo 2^64."""
     nbytes: int = 0
     """What the shards have pulled."""
     failure: TransferFailure | None = None
@@ -240,7 +244,7 @@ class AverageBorrowed:
 
     @property
     def average(self) -> KeptGradient:
-        """What stands for it. No export has a negative number, and nobody asks for its size."""
+        """The average's placeholder. Its negative number collides with no export's, and nobody asks for its size."""
         return KeptGradient(-self.commit, 0.0)
 
 
@@ -494,7 +498,7 @@ class StopRequested:
 
     reason: str
     failed: bool = False
-    """No user wants that: the driver cannot go on."""
+    """Whether the cause is a failure of the driver, and not a user's wish."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,10 @@
-"""The one record of what each member has cost the run, and of who is suspended for it. Pure."""
+"""Tracks each member's recent faults, and suspends members that keep having them. Pure.
+
+A *suspended* member gets no work for some rounds. Each fault is a *strike*, and the fault's rule (`faults.py`) says how
+many recent strikes suspend a member. A relapse suspends it for longer. A *glitch* is a computed value that is not
+finite. *Founders*, the members on which the run relies, are suspended only for some kinds of fault. The leader
+publishes the entries in each commit, so that the next leader continues with them.
+"""
 
 from __future__ import annotations
 
@@ -58,18 +64,18 @@ class FaultRecord:
         self._entries: dict[str, _Entry] = {}
         self._is_excused = False
         self.excluded_from_round: set[str] = set()
-        """Those who sit out this round for values that are not finite, unless it needs them. It is no suspension."""
+        """The members that sit out this round for a glitch, unless the round needs them. They are not suspended."""
         self.traces_values = False
         """Whether a founder or this member has had such a value in this round, so that passes look for its origin."""
         self.skip: Change | None = None
-        """Leaves out a microbatch of this round that has such a value on any machine."""
+        """The change of settings that skips a microbatch of this round which is not finite on any machine."""
         self.unreliable: set[str] = set()
-        """Those whose values were lately not finite, even by one member's word. No stage is left to them alone."""
+        """The members that lately had a glitch, even by one member's word. No stage is left to them alone."""
         self._unreliable_in: dict[str, int] = {}
         """Member -> the last round in which that was said of it."""
 
     def mark_unreliable(self, peer: str) -> None:
-        """A member's values are said to be not finite. That needs no second witness, since it costs it no work."""
+        """Mark a member as unreliable after a report of a glitch. One witness suffices, as the mark costs no work."""
         self.unreliable.add(peer)
         self._unreliable_in[peer] = self._round
 
@@ -93,16 +99,20 @@ class FaultRecord:
             if rule.strikes > 1 or rule.rounds <= entry.rounds:
                 return 0
             rounds = rule.rounds
-        elif entry.rounds:
+        elif entry.rounds:  # a relapse: it has been suspended lately
             rounds = max(rule.rounds, _longer(entry, fault, is_founder=is_founder))
         elif len(recent) >= rule.strikes:
-            is_second = len(recent) > 1 and entry.fault is not Fault.OTHER_AVERAGE  # another may have caused that one
-            rounds = max(rule.rounds, USUAL_ROUNDS) if is_second and not (is_founder or is_glitch) else rule.rounds
+            # Another member may have caused an earlier `OTHER_AVERAGE`, so that one makes this no second fault.
+            is_second = len(recent) > 1 and entry.fault is not Fault.OTHER_AVERAGE
+            rounds = rule.rounds
+            if is_second and not (is_founder or is_glitch):
+                rounds = max(rule.rounds, USUAL_ROUNDS)
         else:
             entry.fault = fault
             return 0
         entry.fault = fault
         entry.rounds = rounds
+        # The suspension for a glitch includes the round under way. Others are whole rounds after it.
         entry.returns_in = self._round + rounds + (0 if is_glitch else 1)
         entry.is_suspended = True
         entry.suspensions += 1
@@ -118,7 +128,7 @@ class FaultRecord:
             self.unreliable.discard(peer)
 
     def excuse_round(self) -> None:
-        """The run itself has had trouble, so small faults in the rest of this round say nothing about a member."""
+        """Ignore minor faults for the rest of this round, because the run itself has had trouble."""
         self._is_excused = True
 
     def has_strike(self, peer: str) -> bool:
@@ -149,7 +159,10 @@ class FaultRecord:
         return peer in self._entries and self._entries[peer].rounds > 0
 
     def end_round(self, members: Collection[str], may_return: Callable[[str], bool]) -> list[str]:
-        """Forget old faults, and return the members whose suspension is over."""
+        """Forget old faults, and return the members whose suspension is over.
+
+        A member for which `may_return` is false stays suspended for up to `LONGEST_HOLD` further rounds.
+        """
         self._round += 1
         self._is_excused = False
         self._unreliable_in = {

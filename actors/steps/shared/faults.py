@@ -1,4 +1,9 @@
-"""The faults that a member can have: what its owner is told, and how soon each leads to a suspension."""
+"""The faults that a member can have: what its owner is told, and how soon each leads to a suspension.
+
+A *suspended* member gets no work for some rounds. `fault_record.py` counts each member's recent faults (its *strikes*)
+and applies the rules of this table. Most faults occur only in open runs, whose *contributors* are strangers, and whose
+*founders* are the members on which the run relies.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +14,9 @@ USUAL_ROUNDS = 7
 """The rounds for which a fault that has come back suspends a contributor. Each new try can cost the run a third of a
 round, so a shorter time would let one machine take more than a twentieth of its speed."""
 FIRST_SUSPENSION = 4
-"""The rounds for which glitches first suspend a member, with the one under way."""
+"""The rounds for which glitches (non-finite values) first suspend a member, including the round under way."""
 MAX_STRIKES = 3
-"""The number of recent glitches that it takes."""
+"""The number of recent glitches that suspend a member."""
 
 
 class Fault(Enum):
@@ -47,7 +52,7 @@ class Fault(Enum):
 
     @property
     def rule(self) -> FaultRule:
-        """What follows from it."""
+        """The rule that says when this fault suspends a member, and for how long."""
         return _RULES[self]
 
 

@@ -1,4 +1,4 @@
-"""On whom a run relies. Pure.
+"""Tells the members on which a run relies from strangers. Pure.
 
 Every participant counts as a *founder*, unless the `TrustPolicy` takes it for a stranger, who may vanish or lie.
 """

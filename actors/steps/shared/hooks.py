@@ -1,4 +1,9 @@
-"""What concerns several parts of the step protocol at once."""
+"""What concerns several parts of the step protocol at once.
+
+A message or an event has one handler. But many parts must react when a decision is taken, a peer is lost or the shards
+are rebuilt. Such an occasion is a *hook*: a method of `Hooks` that is called on all parts. The docstring of each hook
+says when it is called.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,9 @@ class DecisionChange:
     @property
     def convicts(self) -> bool:
         """Whether the step under way begins anew, as a member's work in it was wrong."""
-        now, before = ((one.convicted, one.pardons) for one in (self.decision, self.before))  # a pardon may hide one
+        # Pardons are compared too: a pardon and a new conviction of the same member can leave `convicted` as it was.
+        now = (self.decision.convicted, self.decision.pardons)
+        before = (self.before.convicted, self.before.pardons)
         return now != before and not (self.rolled_back or self.next_step)
 
     @property

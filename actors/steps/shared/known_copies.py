@@ -1,4 +1,9 @@
-"""What the step protocol knows of the snapshots on all nodes of a Ray cluster. `actors.keeping` copies them."""
+"""What the step protocol knows of the snapshots on all nodes of a Ray cluster.
+
+`actors.keeping` copies each stage's snapshots to other nodes, its *keepers*, and the event `CopiesChanged` tells the
+protocol. That decides when the next snapshot is taken, and to which commit the run can return after a loss. A stage is
+*warned* if all its replicas are about to leave.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class KnownCopies:
-    """It stays empty in a run that copies no snapshots."""
+    """The snapshots that the cluster's nodes have. All fields stay empty in a run that copies no snapshots."""
 
     commits: tuple[frozenset[int], ...] = ()
     """For each stage, the commits of which a reachable participant has a snapshot."""

@@ -1,4 +1,8 @@
-"""How fast participants compute, as they have measured it, and which links between them are slow."""
+"""Keeps the participants' measured speeds and bandwidths, and the links between them that are slow.
+
+The figures come from the members' own reports. A leader uses them to give faster replicas more microbatches, to divide
+an average by bandwidth, and to choose the stage of a newcomer.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class MeasuredSpeeds:
         self._speeds: dict[str, float] = {}
         self._uplinks: dict[str, float] = {}
         self._downlinks: dict[str, float] = {}
-        """Only those that have held their peers back."""
+        """Peer -> bytes/s, only for downlinks that have held their peers back."""
         self.transit_s = 0.0
         """The time of a microbatch's trip that no replica's speed explains, such as latency. The leader measures it."""
         self.site_peaks: dict[str, float] = {}
@@ -43,9 +47,9 @@ class MeasuredSpeeds:
         self._speeds.update({peer: max(speed, SLOWEST_SPEED) for peer, speed in speeds.items() if speed > 0})
 
     def learn_uplinks(self, rates: Mapping[str, float], idle: Container[str] = ()) -> None:
-        """Take newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink.
+        """Record newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink, which then counts as fast.
 
-        Of a newcomer among the `idle` peers, which had nothing to send, 0 says nothing.
+        A rate of 0 is ignored for a peer without an earlier rate that was `idle`, and so had nothing to send.
         """
         for peer, rate in rates.items():
             if rate or peer not in idle or peer in self._uplinks:
@@ -73,7 +77,7 @@ class MeasuredSpeeds:
         return list(map(min, self.uplinks(peers), self.downlinks(peers), strict=False))
 
     def is_downlink_slower(self, peer: str) -> bool:
-        """Whether that is the slower direction of a peer's link."""
+        """Whether a peer's downlink is slower than its uplink."""
         return self.downlinks([peer])[0] < self.uplinks([peer])[0]
 
     def forget(self, peer: str) -> None:

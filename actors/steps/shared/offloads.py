@@ -1,4 +1,8 @@
-"""Arithmetic on large chunks that runs beside the control thread, and who waits for its results."""
+"""Tracks arithmetic on large chunks that runs in other threads, so that it does not block the protocol.
+
+`StepContext.compute` registers the work with a callback, and emits an `Offload` effect. The event `OffloadDone` brings
+the result, and the callback then runs in the protocol's own thread.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class Offloads:
 
     def is_awaited_by(self, owner: object) -> bool:
         """Whether any work of this owner is under way."""
-        return any(one is owner for one, _ in self._waiting.values())
+        return any(waiting_owner is owner for waiting_owner, _ in self._waiting.values())
 
     def cancel(self, owner: object) -> None:
         """Drop the results of this owner's work."""

@@ -1,6 +1,6 @@
 """When the shards of a large stage hash their parameters: only if somebody compares the hash.
 
-Hashing takes all weights off the cards. The only replica of a stage therefore leaves its hash empty, until a joiner
+Hashing copies all weights off the GPUs. The only replica of a stage therefore leaves its hash empty, until a joiner
 asks for its state or for an attestation. Small stages answer with their hash in any case.
 
 Inside one cluster, a checksum takes the hash's place, until the first guest joins. It is always asked for.
@@ -17,7 +17,7 @@ _WANTED_S = 600.0
 
 
 def note_hash(context: StepContext, parameter_hash: str) -> None:
-    """The shards have new parameters. If they have not named their hash, ask for it where it is needed."""
+    """Record the hash of the shards' new parameters. If they have given no usable one, request it if it is needed."""
     held = context.held
     is_comparable = context.paths.is_one_cluster or not is_checksum(parameter_hash)
     held.parameter_hash = parameter_hash if is_comparable else ""
@@ -55,6 +55,7 @@ def has_hash_for_joiner(context: StepContext) -> bool:
 
 
 def _is_compared(context: StepContext) -> bool:
+    """Whether anybody compares this replica's hash: with local steps, for a joiner, or among several replicas."""
     if context.setup.averaging.has_local_steps or context.now < context.held.hash_wanted_until:
         return True
     return any(member.peer_id != context.me.peer_id for member in context.view.replicas(context.me.stage))

@@ -1,4 +1,8 @@
-"""When a decision may lift a conviction. Pure functions."""
+"""The rules by which a decision may lift a conviction. Pure functions.
+
+A member whose work was proven wrong is *convicted*, and barred from the run. The run's owner can sign a `Pardon`. A
+leader then proposes it, and each voter checks the proposal with `pardons_error`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ def is_valid(context: StepContext, pardon: Pardon) -> bool:
 
 def pardons_with(known: Decision, pardon: Pardon) -> tuple[Pardon, ...]:
     """Return the pardons of the decision that grants a further one."""
-    return (*(one for one in known.pardons if one.peer != pardon.peer), pardon)
+    return (*(earlier for earlier in known.pardons if earlier.peer != pardon.peer), pardon)
 
 
 def pardons_error(context: StepContext, decision: Decision) -> str:

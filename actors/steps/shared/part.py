@@ -1,4 +1,8 @@
-"""The base class of the step protocol's parts, and how a part declares what it handles."""
+"""The base class of the step protocol's parts, and how a part declares what it handles.
+
+`StepProtocol` consists of many *parts*, each with one job, which share a `StepContext`. A part marks its methods with
+the decorators below, and `Dispatcher` builds its routing table from these marks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Who computes which stage. See `policies.py` for how an extension supplies its own answers."""
+"""The policy for who computes which stage: spares, the stage of a newcomer, and moves between stages.
+
+A *spare* follows its stage but gets no microbatches while other replicas do. A *move* gives a member another stage, for
+example the slowest one. The protocol asks `context.placement`. See `policies.py` for how an extension supplies its own
+answers.
+"""
 
 from __future__ import annotations
 

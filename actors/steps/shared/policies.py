@@ -3,7 +3,9 @@
 Each class says what a small run among trusted machines does. An extension puts a subclass into `StepContext` or
 `StepSetup`, and keeps its state there. The core calls the methods without knowing which class answers.
 
-`absence_policy.py`, `custody_policy.py` and `placement_policy.py` have further ones.
+`absence_policy.py`, `custody_policy.py` and `placement_policy.py` have further ones. A method whose docstring states an
+occurrence ("A message has come") is a notification, which does nothing by default. *Founders* are the members on which
+the run relies (`founders.py`), and a *witness* is a member that reports a fault of another.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from actors.steps.shared.shard_jobs import Payload
 
 
 class ValidationPolicy:
-    """When the loss of a validation microbatch counts: at once."""
+    """Decides when the loss of a validation microbatch counts. By default, the first result does."""
 
     def add(self, index: int, route: PlannedRoute, loss: float) -> float | None:
         """Take a result. Return the loss that counts; None if the microbatch needs another route."""
@@ -42,7 +44,7 @@ class ValidationPolicy:
 
 
 class LinkPolicy:
-    """Which reports of broken links the leader of one slot believes: all of them."""
+    """Decides which reports of broken links the leader of one slot believes. By default it believes all."""
 
     def __init__(self) -> None:
         self.giving_way: dict[str, str] = {}
@@ -89,7 +91,7 @@ class RecoveryRules:
 
 
 class TrustPolicy:
-    """How far members are believed and waited for: entirely. `open_run/` overrides it for strangers."""
+    """Decides how far members are believed and waited for: entirely by default. `open_run/` overrides it."""
 
     takes_word = True
     """Whether a member's word needs neither a signature nor a second witness."""
@@ -279,7 +281,7 @@ class ChangePolicy:
 
 
 class CheckFindings:
-    """What checks of work have found, and no decision has settled yet: nothing. `checks/` overrides it."""
+    """What checks of work have found, and no decision has settled yet. It is empty unless `checks/` overrides it."""
 
     @property
     def evidence(self) -> Mapping[str, Evidence]:
@@ -298,7 +300,7 @@ class CheckFindings:
 
 
 class TensorPaths:
-    """Which way tensors take: over the transport, with their messages. `direct/` overrides it."""
+    """Decides how tensors travel. By default they go with their messages; `direct/` overrides that."""
 
     def __init__(self) -> None:
         self.released: list[tuple[str, object, Payload]] = []
@@ -382,7 +384,7 @@ _FULL_MESH = MeshRules()
 
 
 class MeshPolicy:
-    """Which links members use: one between each two. `large_mesh/` overrides it for runs with too many members."""
+    """Decides which links members use. By default each two are linked; `large_mesh/` overrides that for large runs."""
 
     def __init__(self) -> None:
         self.intercept: Callable[[Send], Iterable[Effect]] = lambda send: (send,)

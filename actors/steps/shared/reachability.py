@@ -40,10 +40,12 @@ def find_route(stages: Sequence[Collection[str]], unreachable: Unreachable) -> t
     """
     routes: list[tuple[str, ...]] = [(worker,) for worker in stages[0]]
     for stage in stages[1:]:
-        onward = [
-            (worker, next((r for r in routes if connected(r[-1], worker, unreachable)), None)) for worker in stage
-        ]
-        routes = [(*route, worker) for worker, route in onward if route is not None]
+        extended = []
+        for worker in stage:
+            route = next((route for route in routes if connected(route[-1], worker, unreachable)), None)
+            if route is not None:
+                extended.append((*route, worker))
+        routes = extended
     return routes[0] if routes else ()
 
 
@@ -67,6 +69,7 @@ def disconnected(
     workers = {worker for stage in stages for worker in stage}
     if all(workers.isdisjoint(unreachable[worker]) for worker in workers):
         return set()
+    # Collect the conflicts: pairs that must reach each other, and do not.
     pairs = []
     for number, stage in enumerate(stages):
         needed = set(stage).union(*_beside(stages, number)) if strict else set(stage)
@@ -77,21 +80,29 @@ def disconnected(
     dead = {peer for peer, count in reported.items() if count >= MANY_REPORTS and not unreachable[peer]}
     if dead.issuperset(workers.intersection(corpus)):  # nobody else could begin a microbatch
         dead -= set(corpus)
-    preferred = [sorted(stage, key=lambda one: (one in dead, rank(one))) for stage in stages]
+    # Protect one complete route from exclusion, so that every stage stays served.
+    preferred = [sorted(stage, key=lambda worker: (worker in dead, rank(worker))) for stage in stages]
     if founders:
-        preferred = [[one for one in stage if one in founders] for stage in preferred]
+        preferred = [[worker for worker in stage if worker in founders] for stage in preferred]
     if not (route := set(find_route(preferred, unreachable))):
         return set()
-    found = dead - route
-    if founders and not route.isdisjoint(corpus):  # or homes without it would give way to a holder that has just died
+    excluded = dead - route
+    # The route already has a worker with the corpus. Favouring others would exclude contributors without the corpus in
+    # favour of a holder that has just died.
+    if founders and not route.isdisjoint(corpus):
         corpus = ()
-    pairs = [pair for pair in pairs if found.isdisjoint(pair)]
+    pairs = [pair for pair in pairs if excluded.isdisjoint(pair)]
+    # Exclude the worst worker until no conflict is left, and then all that have lost a neighbouring stage by that.
     while pairs:
-        found.add(max({worker for pair in pairs for worker in pair} - route, key=_rank(pairs, corpus)))
-        pairs = [pair for pair in pairs if found.isdisjoint(pair)]
-    while cut_off := _cut_off([[worker for worker in stage if worker not in found] for stage in stages], unreachable):
-        found |= cut_off
-    return found
+        excluded.add(max({worker for pair in pairs for worker in pair} - route, key=_rank(pairs, corpus)))
+        pairs = [pair for pair in pairs if excluded.isdisjoint(pair)]
+    while True:
+        remaining = [[worker for worker in stage if worker not in excluded] for stage in stages]
+        cut_off = _cut_off(remaining, unreachable)
+        if not cut_off:
+            break
+        excluded |= cut_off
+    return excluded
 
 
 def most_stranded(stages: Sequence[Collection[str]], unreachable: Unreachable, founders: Collection[str]) -> set[str]:
@@ -112,9 +123,10 @@ def most_stranded(stages: Sequence[Collection[str]], unreachable: Unreachable, f
 
 
 def _rank(pairs: Collection[tuple[str, str]], corpus: Collection[str]) -> Callable[[str], tuple[bool, int, int, str]]:
-    """How much is gained without a worker. `pairs`: (who reports it, who cannot be reached) in one stage.
+    """Return a sort key that is highest for the worker that is best excluded.
 
-    Of two, that is the one that is reported: a worker that has just died is reported by others, and reports nothing.
+    `pairs` are conflicts: (who reports it, who cannot be reached). Of two workers in conflict, the reported one ranks
+    higher, because a worker that has just died is reported by others, and reports nothing.
     """
     conflicts = Counter(worker for pair in pairs for worker in pair)
     reported = Counter(peer for _, peer in pairs)

@@ -1,4 +1,4 @@
-"""Keeps the losses by which a spike is recognised through new leaders, restarts, rollbacks and resumes.
+"""Keeps the recent losses, against which a spike is recognised, through new leaders, rollbacks and resumes.
 
 Each commit's decision carries them, so whoever leads next has them. A manifest has those before its commit, and the
 launcher passes them to the run that resumes it.
@@ -16,21 +16,23 @@ _EARLIER_SAVES = 3
 
 
 def losses_before(context: StepContext, commit: int) -> LossHistory:
-    """Return the known losses that led to a commit, as far as they are of its mix. Other text has another loss."""
+    """Return the known losses that led to a commit, since the data mix last changed: other text has another loss."""
     decision = context.decision
     resumed = context.setup.checkpoint.resumed_losses
     known = LossHistory(dict(enumerate(resumed, context.setup.first_commit - len(resumed))))
     carried = LossHistory.unpacked(decision.losses) if decision.losses else context.losses
     for step, loss in carried.between(0, commit).items():
         known.add(step, loss)
-    if not decision.losses and decision.record is not None:  # this process may have begun with it
+    if not decision.losses and decision.record is not None:  # this process may have begun with that decision
         _add(known, decision.record)
-    first = max((one.step for one in decision.changes if one.step <= commit and MIX in one.values), default=0)
+    first = max(
+        (change.step for change in decision.changes if change.step <= commit and MIX in change.values), default=0
+    )
     return LossHistory(known.between(first, commit))
 
 
 def spike_in(context: StepContext, record: CommitRecord | None) -> tuple[float, float] | None:
-    """Return the loss of a round and the usual one, if the run watches for spikes and that is one."""
+    """Return (the round's loss, the usual loss) if the run watches for spikes and the round is one; else None."""
     if record is None or record.loss is None or not context.setup.train.max_spike_rollbacks:
         return None
     losses = record.local_steps.losses if record.local_steps else [record.loss]

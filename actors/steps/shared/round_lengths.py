@@ -24,11 +24,11 @@ def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
     """Return the steps of the round that begins at `step`. `saves`: whether the run writes checkpoints."""
     saved_every = setup.checkpoint_interval or setup.checkpoint.interval
     saved_every = next_period(step, saved_every, setup.checkpoint.evaluated_every)
-    return bounded_length(setup.rounds, step, saved_every * saves, setup.train.validate_every)
+    return bounded_length(setup.rounds, step, saved_every if saves else 0, setup.train.validate_every)
 
 
 def next_period(step: int, *periods: int) -> int:
-    """Return that of these periods which ends first after a step; 0 stands for none."""
+    """Return the period whose next multiple comes first after a step. Periods of 0 are ignored; 0 if all are."""
     return min(filter(None, periods), key=lambda period: period - step % period, default=0)
 
 
@@ -48,4 +48,5 @@ def equal_length(steps: int, longest: int) -> int:
 
 def is_due(every: int, first: int, length: int) -> bool:
     """Whether one of `length` steps, beginning with `first`, is a multiple of `every`; never if that is 0."""
+    # `-first % every` is the distance from `first` to the next multiple of `every`.
     return every > 0 and -first % every < length

@@ -16,6 +16,7 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.shared.reachability import Unreachable, connected, find_route
 
+# 2^32 over the golden ratio, the multiplier of Fibonacci hashing.
 FIBONACCI_HASH = 2_654_435_769
 
 
@@ -62,14 +63,15 @@ class RouteChoice:
         """
         ranked = [self._ranked(stage, index, holder) for stage, holder in enumerate(holders)]
         replicas = find_route(ranked, self.unreachable)
-        if any(other in self.slow_links.get(one, ()) for one, other in pairwise(replicas)):
+        if any(receiver in self.slow_links.get(sender, ()) for sender, receiver in pairwise(replicas)):
             replicas = self._around_slow_links(ranked, replicas)
         origin = replicas[0] if replicas[0] in self.origins else self._nearest_origin(replicas[0])
         self.take(origin, replicas)
         return origin, replicas
 
     def _around_slow_links(self, ranked: Sequence[Sequence[str]], replicas: Route) -> Route:
-        """Return the best route without slow links; `replicas` if there is none, or if its workers are later."""
+        """Return the best route without slow links; `replicas` if there is none, or if its workers were late more
+        often."""
         avoided = {peer: {*others, *self.slow_links.get(peer, ())} for peer, others in self.unreachable.items()}
         routes = [route for route in (find_route(ranked, avoided), replicas) if route]
         return min(routes, key=lambda route: sum(self.late.get(worker, 0) for worker in route))
@@ -86,7 +88,10 @@ class RouteChoice:
         return sorted(self.stages[stage], key=rank)
 
     def _jitter(self, checksum: int) -> float:
-        """Return a load below 0.5. A CRC is linear, so by itself it often ranks the workers of two stages alike."""
+        """Turn a checksum into a pseudo-random load below 0.5.
+
+        A CRC is linear, so by itself it often ranks the workers of two stages alike. `mixes` scrambles it first.
+        """
         return (checksum * FIBONACCI_HASH % 2**32 if self.mixes else checksum) / 2**33
 
     def _nearest_origin(self, first: str) -> str:

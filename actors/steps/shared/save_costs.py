@@ -54,7 +54,11 @@ def skips_first_snapshot(setup: StepSetup) -> bool:
 
 
 def returns_to_checkpoints(setup: StepSetup) -> bool:
-    """Whether a lost stage may be loaded from a checkpoint. A run never waits for snapshots that it has saved on."""
+    """Whether a lost stage may be loaded from a checkpoint.
+
+    Unless `train.on_stage_lost` settles it, that holds if the run itself has left out snapshots, which it must then not
+    wait for.
+    """
     if setup.train.on_stage_lost in (LostStagePolicy.ROLLBACK, LostStagePolicy.STOP):
         return setup.train.on_stage_lost is LostStagePolicy.ROLLBACK
     return skips_first_snapshot(setup) or (
@@ -94,17 +98,17 @@ class SaveCost:
         return self._save is not None and self._save.ended_at is None
 
     def begin(self, now: float, commit: int = -1) -> None:
-        """A save begins. One that has not ended by now is not measured."""
+        """Start measuring a save. An earlier one that has not ended by now is not measured."""
         self._save = Save(now, commit)
         self.since = now
 
     def end(self, now: float) -> None:
-        """The save exists, or has failed."""
+        """Note that the save is complete, or has failed."""
         if self._save is not None and self._save.ended_at is None:
             self._save.ended_at = now
 
     def abandon(self) -> None:
-        """The save will never end."""
+        """Stop measuring a save that will never end."""
         self._save = None
 
     def add_round(self, seconds: float, steps: int, *, has_validated: bool) -> None:
@@ -115,7 +119,10 @@ class SaveCost:
             return
         usual_s = self._usual_s[has_validated] or self._usual_s[False]  # a validation may then count as a delay
         save.rounds += 1
-        save.delay_s += seconds - steps * median(usual_s) if usual_s else math.inf
+        if usual_s:
+            save.delay_s += seconds - steps * median(usual_s)
+        else:
+            save.delay_s += math.inf
         if save.ended_at is not None and save.rounds >= SLOWED_STEPS:
             self._measure(save, save.ended_at - save.began_at)
             self._save = None
@@ -168,7 +175,7 @@ class SaveCosts:
         self._committed_at: float | None = None
 
     def committed(self, now: float, steps: int, *, has_validated: bool) -> None:
-        """A round of this many steps is committed. Call it before a save of that commit begins."""
+        """Count a committed round of this many steps. Call it before a save of that commit begins."""
         for cost in (self.snapshots, self.checkpoints):
             cost.since = min(cost.since, now)
             if self._committed_at is not None:

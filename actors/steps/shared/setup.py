@@ -1,4 +1,9 @@
-"""What the step protocol needs of the run config."""
+"""What the step protocol needs of the run config.
+
+`StepSetup` has the config's sections that the protocol reads, and values derived from the model, the layout and this
+participant's role. The parts read it as `context.setup`. It is immutable: when the owner changes settings of a run
+under way (*steers* it), `steered` returns a new one.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +158,7 @@ class StepSetup(StepSections):
     part_host_s: float = 0.0
     """About how long a processor works on that average, however fast the links are."""
     large_stages: frozenset[int] = frozenset()
-    """Those in which holders could not stand in for cards in any useful time."""
+    """The stages so large that an open run's holders could not stand in for GPUs in any useful time."""
     steering: Steering | None = field(default=None, compare=False)
     """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
 

@@ -1,6 +1,7 @@
-"""What shards compute, and on what.
+"""The jobs that the step protocol gives to a participant's shards, and the payloads that jobs and messages carry.
 
-Tensors are opaque to the protocol: it passes on what shards and peers give it.
+A `Job` is one pass of one microbatch. Tensors are opaque to the protocol: it passes on what shards and peers give it.
+`TokensOf` and `ChunkOf` are placeholders for data that is read only when it is sent or computed.
 """
 
 from __future__ import annotations
@@ -110,9 +111,11 @@ class Job:
 
 def tokens_sent(forward: Tensors) -> int:
     """Return the tokens in each row of an activation, by the labels that travel with it; 0 if none do."""
-    return next((one.shape[1] for one in reversed(forward[1:]) if one.ndim == 2), 0)
+    return next((tensor.shape[1] for tensor in reversed(forward[1:]) if tensor.ndim == 2), 0)
 
 
 def answers_tokens(gradient: Tensors, tokens: int) -> bool:
     """Whether a gradient can belong to rows of this length. Microbatches are trimmed, so their lengths differ."""
-    return not (tokens and gradient) or gradient[0].shape[1:2] in ((), (tokens,))
+    if not (tokens and gradient):
+        return True
+    return gradient[0].shape[1:2] in ((), (tokens,))  # it has no axis of tokens, or one of this length

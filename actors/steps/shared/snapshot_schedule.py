@@ -4,8 +4,9 @@ While no member is lost, snapshots take their share of 2 % of the time. A cheap 
 After a loss, the time between two is Young's sqrt(2 C M) if that is shorter, where C is the cost of a snapshot and M
 the mean time between lost stages (Young 1974; Daly 2006). Snapshots never take more than `LARGEST_SHARE` for that.
 
-A snapshot lasts until all stages have reached their keepers, and the next one waits for that. So its cost includes the
-copies. A user's own interval is obeyed, and only a stage that is about to lose its last replica adds to it.
+A snapshot lasts until each stage's copy has reached its *keepers*, the nodes that store it, and the next one waits for
+that. So its cost includes the copies. A user's own interval is obeyed, and only a stage that is about to lose its last
+replica adds to it.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from sharding.plan.steering import CHECKPOINT_INTERVAL, SNAPSHOT_INTERVAL
 LARGEST_SHARE = 0.05
 """The share of the time that snapshots may take, however many nodes are lost."""
 ENDING_SHARE = 0.25
-"""Replaces it while a stage has only replicas that leave."""
+"""The share that replaces `LARGEST_SHARE` while a stage has only replicas that leave."""
 
 PRIOR_LOSSES_PER_HOUR = 0.6
 """How often a spot node is taken away in public traces."""
@@ -75,7 +76,7 @@ class SnapshotSchedule(SnapshotCost):
     # Measuring
 
     def begin(self, now: float, commit: int = -1) -> None:
-        """A snapshot begins. If there is one at every step, the one before is measured by a single round."""
+        """Start measuring a snapshot. If there is one at every step, the one before is measured by a single round."""
         save = self._save
         if save is not None and save.ended_at is not None and save.rounds:
             self._measure(save, save.ended_at - save.began_at)
@@ -93,13 +94,13 @@ class SnapshotSchedule(SnapshotCost):
             self.seconds = median_low(self._costs)
 
     def copies_changed(self, now: float, copies: KnownCopies) -> None:
-        """The snapshot under way may have reached all its keepers."""
+        """Take the new state of the copies, and end the snapshot under way if it has reached all its keepers."""
         self._copies = copies
         if self._save is not None and copies.safe_commit >= self._save.commit:
             self.end(now)
 
     def members_changed(self, now: float, lost: int) -> None:
-        """The run has other members, and has `lost` some without a handover. Its steps take another time now."""
+        """Count the members that were `lost` without a handover, and forget the usual step times, which now differ."""
         self._losses.extend([now] * lost)
         self._usual_s.clear()
         if self._save is not None:
@@ -143,7 +144,7 @@ class SnapshotSchedule(SnapshotCost):
         return max(busy_s, assumed_s if self.seconds is None else self.seconds)
 
     def _share(self, setup: StepSetup) -> float:
-        """Snapshots also get the share of checkpoints, unless those follow their cost."""
+        """Return the snapshots' time share. They also get that of checkpoints, unless those follow their cost."""
         shares_time = setup.checkpoint_interval > 0 and follows_cost(setup, CHECKPOINT_INTERVAL)
         return TIME_SHARE if shares_time or self._copies.nodes < 2 else 2 * TIME_SHARE
 
@@ -157,6 +158,11 @@ class SnapshotSchedule(SnapshotCost):
         return min(calm_s, max(cost_s / LARGEST_SHARE, young_gap_s(cost_s, self._stage_losses_per_s(losses))))
 
     def _stage_losses_per_s(self, losses: int) -> float:
+        """Estimate how often some stage loses all its nodes at once, from the recent losses of members.
+
+        A member's rate is the observed one, smoothed with a prior. A stage on n nodes is lost if the loss of one node
+        takes the other n - 1 with it, each with `GROUP_CHANCE`.
+        """
         nodes = [max(1, count) for count in self._copies.replica_nodes]
         member_hours = sum(nodes) * min(MEMORY_S, self._now - self._began_at) / 3600
         per_hour = (losses + PRIOR_LOSSES_PER_HOUR * PRIOR_HOURS) / (member_hours + PRIOR_HOURS)

@@ -1,4 +1,8 @@
-"""Recognises a spike of the training loss. Pure."""
+"""Recognises a spike of the training loss, so that the run can roll back instead of training on. Pure.
+
+`LossHistory` keeps the recent losses, and `spike` compares a new round with their median and their usual change from
+step to step. `remembered_losses.py` carries the history from one leader to the next.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class LossHistory:
             self.add(step, loss)
 
     def add(self, step: int, loss: float) -> None:
-        """Take the loss of a committed step. One that is no usable number is no measure of others."""
+        """Record the loss of a committed step. A NaN or an absurdly large loss is ignored."""
         if abs(loss) <= MAX_LOSS:
             self._losses[step] = loss
 
@@ -50,7 +54,7 @@ class LossHistory:
         self._losses = {step: loss for step, loss in self._losses.items() if step in wanted}
 
     def add_round(self, step: int, losses: Sequence[float]) -> None:
-        """Take the losses of a committed round. A spike that has begun at its end must not become the usual loss."""
+        """Record the losses of a committed round, capped, so that a spike at its end does not become the usual loss."""
         highest = (1 + RISE) * statistics.median_high(losses)
         for single, loss in enumerate(losses, step):
             self.add(single, min(loss, highest))
@@ -64,6 +68,7 @@ class LossHistory:
         known = [loss for _, loss in sorted(self._losses.items())][-KEPT:]
         if not known or not losses:
             return None
+        # The upper median, with NaN sorted as the highest value.
         loss = sorted(losses, key=lambda loss: (math.isnan(loss), loss))[len(losses) // 2]
         usual = statistics.median(known[-FEWEST:])
         if len(known) < FEWEST:
@@ -75,6 +80,7 @@ class LossHistory:
     def packed(self) -> bytes:
         """Return the form that a decision has."""
         data = b""
+        # Consecutive steps have the same difference from their position, and form one span.
         for _, places in groupby(enumerate(sorted(self._losses)), lambda place: place[1] - place[0]):
             steps = [step for _, step in places]
             data += _SPAN.pack(steps[0], len(steps)) + struct.pack(f"<{len(steps)}f", *map(self._losses.get, steps))

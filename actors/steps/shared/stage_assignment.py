@@ -1,5 +1,9 @@
-"""Which participant serves which stage: the committed log of assignments, and the share of the model that each may
-hold.
+"""Decides which participant may serve which stage, and checks proposals against these rules.
+
+A run can limit the *share* of the model that anybody ever gets to see (`layout.max_model_share`). The limit holds for
+each *key* (peer id), and for its *group*: the keys of one site, delegate or group of tickets. A leader picks a
+newcomer's stage with `stage_for`, and each voter checks the proposal with the `*_error` functions. *Reserved* stages
+are those that an open run's contributors never get.
 
 Every decision carries, for each peer id, all stages that it was ever assigned to, the newest last. Replicas provide
 state by this log alone; what a participant claims about its past does not count. A key and its group are each limited,
@@ -53,10 +57,11 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     if has_no_limit(setup, decision) or (setup.may_see_all_stages and keeps_stage):
         return 0 <= stage < setup.stages
     model = setup.layers
-    given = dict(decision.above_share)
+    exempt_stages = dict(decision.above_share)
     if stage in decision.reserved and peer in decision.contributors:
         return False
-    if stage in decision.reserved and setup.checkpoint.is_sealed:  # false names give a site all other stages
+    # Under false names a site could get all other stages, so it must not get the last of several reserved ones.
+    if stage in decision.reserved and setup.checkpoint.is_sealed:
         held = _layers_held(decision, model, group_of(decision, peer))
         lacking = model.layers(decision.reserved) - held
         if len(decision.reserved) > 1 and lacking and lacking <= model.layers([stage]):
@@ -64,7 +69,8 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
-        stage in given.get(holder, ()) or model.allows(_layers_held(decision, model, holder) | model.layers([stage]))
+        stage in exempt_stages.get(holder, ())
+        or model.allows(_layers_held(decision, model, holder) | model.layers([stage]))
         for holder in {peer, group_of(decision, peer)}
     )
 
@@ -78,7 +84,8 @@ def without_stand_in(context: StepContext) -> tuple[int, ...]:
         for stage in range(setup.stages)
         if len(view.replicas(stage)) <= 1
         and not any(
-            one.stage != stage and within_share(setup, context.decision, one.peer_id, stage) for one in view.members
+            member.stage != stage and within_share(setup, context.decision, member.peer_id, stage)
+            for member in view.members
         )
     )
 
@@ -99,7 +106,7 @@ def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
     first = before.view_number == 0
     if not first and (after.held_before, after.above_share) != (before.held_before, before.above_share):
         return "it changes what was held when the run began"
-    old, new = ((one.assignments, one.tickets, one.groups) for one in (before, after))
+    old, new = ((decision.assignments, decision.tickets, decision.groups) for decision in (before, after))
     if not first and new == old:  # as in every commit, and there may be thousands
         return ""
     if first and any(after.assignments.get(peer) != stages for peer, stages in before.assignments.items()):
@@ -107,9 +114,10 @@ def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
     if first and after.above_share != founders_above_share(setup, after, before.assignments):
         return "it does not say which founders have more than their share"
     for peer in after.group_by_peer.keys() | before.group_by_peer.keys():
-        if group_of(after, peer) != group_of(before, peer) and (
-            peer not in after.assignments or (peer in before.assignments and not first)
-        ):
+        if group_of(after, peer) == group_of(before, peer):
+            continue
+        # A peer gets its group with its first assignment, or as a founder in the first decision.
+        if peer not in after.assignments or (peer in before.assignments and not first):
             return f"it changes the group of peer {peer[:12]}"
     for peer, stages in after.assignments.items():
         added = stages[len(before.assignments.get(peer, ())) :]
@@ -220,34 +228,38 @@ def stage_for(
         if setup.is_supervised:
             alike = [stage for stage in able if strength[stage] <= ALIKE * slowest]
             able[: len(alike)] = sorted(alike, reverse=True)
+        # Stages whose layers the key has held before come first. The sort is stable, so the slowest stays ahead.
         able.sort(key=lambda stage: not setup.layers.layers([stage]) <= before)
     fitting = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
     if chooses and wanted.preferred_stage in fitting:
         return wanted.preferred_stage
-    if not fitting or (not chooses and len(fitting) == 1 and fitting != able[:1]):
+    if not fitting:
+        return None
+    # Memory for only one stage would be a way to choose it, so that stage has to be the one that is needed most.
+    if not chooses and len(fitting) == 1 and fitting != able[:1]:
         return None
     return fitting[0]
 
 
 def strengths(context: StepContext, leaving: Iterable[str] = ()) -> dict[int, float]:
     """Stage -> tokens/s of its voters, and of participants that are assigned to it and do not vote yet."""
-    found = dict.fromkeys(range(context.setup.stages), 0.0)
+    strength = dict.fromkeys(range(context.setup.stages), 0.0)
     gone = set(leaving)
     stages = serving(context)
     for peer, speed in carried_speeds(context, stages).items():
         if peer not in gone:
-            found[stages[peer]] += speed
-    return found
+            strength[stages[peer]] += speed
+    return strength
 
 
 def serving(context: StepContext) -> dict[str, int]:
     """Peer -> stage, of voters and of reachable participants that do not vote yet; without spares."""
     spares = set(context.decision.spares)
-    found = {member.peer_id: member.stage for member in context.view.members if member.peer_id not in spares}
-    found = context.absence.serving_members(found)
+    stages = {member.peer_id: member.stage for member in context.view.members if member.peer_id not in spares}
+    stages = context.absence.serving_members(stages)
     for peer in sorted(set(pending(context)) - spares):
-        found[peer] = context.decision.assignments[peer][-1]
-    return found
+        stages[peer] = context.decision.assignments[peer][-1]
+    return stages
 
 
 def pending(context: StepContext) -> list[str]:

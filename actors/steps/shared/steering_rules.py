@@ -1,4 +1,6 @@
-"""When a decision may change the run's settings, or skip samples. Pure functions.
+"""The rules by which a decision may change the run's settings (*steer* it), or skip samples. Pure functions.
+
+A leader builds its proposal with `next_changes`, and each voter checks it with `changes_error`.
 
 Only the owner changes settings, and `tessera set` checks the values before it signs. In a club the owner's word counts
 for nothing: a voter accepts only the changes that its own copy of the club's log has. A leader skips samples by itself,
@@ -42,7 +44,7 @@ def is_valid(context: StepContext, order: ChangeOrder) -> bool:
 
 def owners_changes(decision: Decision) -> int:
     """Return how many changes the owner has signed."""
-    return sum(bool(one.signature) for one in decision.changes)
+    return sum(bool(change.signature) for change in decision.changes)
 
 
 def may_skip(context: StepContext) -> bool:
@@ -107,6 +109,7 @@ def changes_error(context: StepContext, decision: Decision) -> str:
     new = decision.changes[-1]
     if decision.record is not None or new.step != decision.step or new.moved:
         return "it changes settings, and not between two rounds"
+    # Three kinds of change exist: the skip of a non-finite microbatch, a leader's unsigned skip, and a signed order.
     if new.is_not_finite:
         is_allowed = _skips_within_round(context, new) and may_skip_microbatch(context)
         return "" if is_allowed else "it skips samples that it may not"

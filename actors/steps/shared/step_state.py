@@ -1,4 +1,10 @@
-"""What the parts of the step protocol share at one participant."""
+"""What the parts of the step protocol share at one participant.
+
+The protocol consists of many *parts*, each with one job. All get the same `StepContext`. It has the Paxos instance, the
+timers, the policies that extensions may replace, and several records: what the shards hold, what is known of peers, the
+leader's plan, and the saved states. Parts also act through it: `send` and `notify` append effects to `out`, which
+`StepProtocol.handle` returns.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +141,7 @@ class KnownPeers:
     gone: dict[str, str] = field(default_factory=dict)
     """Peers that the mesh holds dead, or that left -> why."""
     ended: set[str] = field(default_factory=set, kw_only=True)
-    """Those of them whose process is known to have ended. The others may only be frozen, or cut off."""
+    """The peers in `gone` whose process is known to have ended. The others may only be frozen, or cut off."""
     names: dict[str, str] = field(default_factory=dict)
     """Names of peers, for messages: those that are not in the committed view, too."""
     tickets: dict[str, str] = field(default_factory=dict)
@@ -164,7 +170,9 @@ class KnownPeers:
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
-        return (self.groups.get(peer) or self.tickets[peer].partition("/")[0]) if peer in self.tickets else peer
+        if peer not in self.tickets:
+            return peer
+        return self.groups.get(peer) or self.tickets[peer].partition("/")[0]
 
 
 @dataclass
@@ -188,14 +196,16 @@ class FollowedPlan:
     """See `RouteTable`, also for the next field."""
     validates: bool = False
     reported: ReadyToCommit | None = None
-    """The last one that this participant has sent."""
+    """The last `ReadyToCommit` that this participant has sent."""
     flow: FlowState | None = field(default=None, kw_only=True)
     """How far a flowing round has got; None before its first plan, and in any other step."""
 
     @property
     def first_index(self) -> int | None:
         """A training microbatch of the plan, which tells its step; None if it has none."""
-        own = (index for (purpose, index), one in self.routes.items() if purpose is Purpose.TRAIN and not one.holders)
+        own = (
+            index for (purpose, index), route in self.routes.items() if purpose is Purpose.TRAIN and not route.holders
+        )
         return next(own, self.first if self.first >= 0 else None)
 
     def is_current(self, key: tuple[Purpose, int], route: PlannedRoute) -> bool:
@@ -218,7 +228,7 @@ class SavedStates:
     listed_checkpoints: tuple[tuple[int, int], ...] = ()
     """Checkpoints of this run that were in the store when it was last listed, without those that have diverged."""
     listed_at: float = -math.inf
-    """When that was."""
+    """When the store was last listed."""
     orders: int = 0
     """How often a leader has ordered a checkpoint anew."""
     before_retry: set[int] = field(default_factory=set, kw_only=True)
@@ -307,9 +317,9 @@ class StepContext:
     everyone: Hooks = field(default_factory=Hooks)
     """Calls a hook on all parts of this participant."""
     proposals: dict[int, SignedProposal] = field(default_factory=dict)
-    """Ballot -> the first signed proposal that was seen in this slot. Written by `signed_proposals`."""
+    """Ballot -> the first signed proposal that was seen in this slot. Written by `equivocations.see`."""
     proven_liars: dict[str, Equivocation] = field(default_factory=dict)
-    """Leaders that have made two proposals with one ballot -> the proof. Written by `signed_proposals`."""
+    """Leaders that have made two proposals with one ballot -> the proof. Written by `equivocations.see`."""
     out: list[Effect] = field(default_factory=list)
     """Effects of the event that is being handled."""
     inbox: list[tuple[object, Payload]] = field(default_factory=list)
@@ -473,7 +483,7 @@ class StepContext:
 
     @property
     def shape(self) -> RunShape:
-        """Says what fits into the messages of this run."""
+        """The sizes of this run that determine what fits into its messages."""
         setup = self.setup
         interval = setup.averaging.interval
         return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.consensus.liars, interval)
@@ -553,7 +563,7 @@ class StepContext:
         return ", ".join(sorted(self.name(peer) for peer in peers))
 
     def some_of(self, peers: Sequence[str], count: int, turn: int) -> list[str]:
-        """Return `count` peers: others for each participant, and the following ones in the next turn."""
+        """Pick `count` peers. Each participant starts at another place, and each turn takes the following ones."""
         first = zlib.crc32(self.me.peer_id.encode()) + turn * count
         return [peers[place % len(peers)] for place in range(first, first + min(count, len(peers)))]
 
@@ -589,6 +599,8 @@ class StepContext:
             count = most if purpose is Purpose.TRAIN else validations
             widths = (stages, 2 * stages) if purpose is Purpose.TRAIN else (stages,)
             for index, row in rows.items():
+                # A row is the plan's number (3 values), the origin, a replica for each stage, and perhaps a holder for
+                # each.
                 if 0 <= index < count and len(row) - 4 in widths and row[:3] <= number:
                     origin, *peers = self.view.route(row[3:])
                     route = PlannedRoute((row[0], row[1], row[2]), origin, tuple(peers[:stages]), tuple(peers[stages:]))
@@ -629,7 +641,7 @@ class StepContext:
         self.ignored[reason] += 1
 
     def lose_peer(self, peer: str, reason: str, *, gone: bool) -> None:
-        """A peer cannot be reached; `gone`: it should lose its vote."""
+        """Note that a peer cannot be reached, and tell all parts. `gone`: it should lose its vote."""
         if gone:
             self.peers.gone.setdefault(peer, reason)
         self.peers.reachable.discard(peer)
@@ -659,7 +671,7 @@ class StepContext:
             self.out.append(Send(to, message, payload))
 
     def greet(self, peer: str, message: object) -> None:
-        """Send to a peer unless its link has never formed. For what all send to all, which would link each two."""
+        """Send to a peer only if that needs no new link. What all send to all would otherwise link every pair."""
         if peer not in self.peers.presumed and self.mesh.is_linked(peer):
             self.send(peer, message)
 
@@ -667,17 +679,14 @@ class StepContext:
         """Send newer decisions to a peer that knows that of `slot`, if there are any; see `DecisionRequest`."""
         if slot >= self.decision.slot:
             return
-        before = self.peers.answered.get(peer)
-        if (
-            before is not None
-            and before[:2] == (slot, view_number)
-            and self.now < before[2] + self.setup.heartbeat_s / 2
-        ):
-            return
+        if (last_answer := self.peers.answered.get(peer)) is not None:
+            last_slot, last_view, sent_at = last_answer
+            if (last_slot, last_view) == (slot, view_number) and self.now < sent_at + self.setup.heartbeat_s / 2:
+                return  # see `LARGE_ANSWER_BYTES`
         message = answer(
             self.proofs, ProvenDecision(self.decision, self.proofs.newest), slot, view_number, self.history
         )
-        if message.decision.weight + sum(one.weight for one in message.earlier or ()) >= LARGE_ANSWER_BYTES:
+        if message.decision.weight + sum(proven.weight for proven in message.earlier or ()) >= LARGE_ANSWER_BYTES:
             self.peers.answered[peer] = (slot, view_number, self.now)
         self.send(peer, message)
 
@@ -694,7 +703,9 @@ class StepContext:
 
     def pass_to_voters(self, sender: str, order: object) -> None:
         """Send the other voters an order of the run's owner, if it was given at this participant."""
-        for voter in self.view.voting if sender == self.me.peer_id else ():
+        if sender != self.me.peer_id:
+            return
+        for voter in self.view.voting:
             if voter.peer_id != sender:
                 self.send(voter.peer_id, order)
 

@@ -1,4 +1,8 @@
-"""The suspensions in a commit's record, as the admission server and people read them."""
+"""Reads the suspensions out of a commit's record, for the admission server and for status displays.
+
+An open run *suspends* a contributor that keeps having faults: its machine gets no work for some rounds.
+`fault_record.py` decides that, and this module puts it into words.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +43,11 @@ class Suspension:
 
 def suspensions_in(record: CommitRecord | None) -> dict[str, Suspension]:
     """Return name -> its suspension, for those that go on after a commit."""
-    found = {}
-    for entry in record.faults if record else ():
-        if entry.is_suspended and entry.returns_in != 1:
+    if record is None:
+        return {}
+    suspensions = {}
+    for entry in record.faults:
+        if entry.is_suspended and entry.returns_in != 1:  # at 1, it may work again in the next round
             fault = Fault.__members__.get(entry.fault, Fault.WRONG)
-            found[entry.name] = Suspension(entry.name, fault, entry.rounds, max(0, entry.returns_in - 1))
-    return found
+            suspensions[entry.name] = Suspension(entry.name, fault, entry.rounds, max(0, entry.returns_in - 1))
+    return suspensions

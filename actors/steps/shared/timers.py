@@ -1,4 +1,9 @@
-"""Timers. Each waits for something, knows for whom, and adapts its timeout to how long such waits have taken."""
+"""The step protocol's timers, whose timeouts adapt to how long such waits have taken.
+
+A step may take milliseconds or minutes, so no fixed timeout fits. Each wait has a *kind*, and its timeout is a multiple
+of the longest recent wait of that kind. The timers read no clock: callers pass the time in, and poll `expired`. Halfway
+to a timeout, `overdue_peers` names the awaited peer, so that gossip can probe it.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ class Backoff:
         return 2.0**self._doublings
 
     def expired(self, key: Hashable) -> None:
-        """A timer has expired. Timers that were started with the same factor double it only once."""
+        """Double later timeouts after an expiry. Timers started with the same factor double them only once."""
         self._doublings = min(MAX_DOUBLINGS, max(self._doublings, self._started.get(key, 0) + 1))
 
 
@@ -81,7 +86,7 @@ class AdaptiveTimeouts:
         return unit * max(1, depth)
 
     def failed(self, kind: str) -> None:
-        """A wait was given up, and its work begins again. Double the next timeout, so that slow work ends at last."""
+        """Double the next timeout of a kind, after a wait was given up, so that slow work can finish at last."""
         self._failures[kind] = self._failures.get(kind, 0) + 1
 
     def growth(self, kind: str) -> float:
@@ -120,7 +125,7 @@ class AdaptiveTimeouts:
         return key in self._open
 
     def restart(self, now: float, key: Hashable) -> None:
-        """There is progress: the timer gets its full time again."""
+        """Give a timer its full time again, after a sign of progress."""
         wait = self._open.get(key)
         if wait is not None:
             wait.longest = max(wait.longest, now - wait.since)
@@ -129,7 +134,7 @@ class AdaptiveTimeouts:
             wait.hinted = False
 
     def done(self, now: float, key: Hashable, depth: int = 1) -> None:
-        """What was awaited is here: stop the timer, and learn from the time it took."""
+        """Stop a timer because what it awaited has come, and learn from the time it took."""
         wait = self._open.pop(key, None)
         if wait is not None and wait.kind:
             took = max(wait.longest, now - wait.since) / max(1, depth)
@@ -145,7 +150,7 @@ class AdaptiveTimeouts:
         self._open.clear()
 
     def extend_after_stall(self, seconds: float, now: float = math.inf) -> None:
-        """This process did not run for a while, so it could not hear the peers that it waits for.
+        """Postpone all timers after this process was stalled, since it could not hear the peers that it waits for.
 
         No wait begins later than `now`: messages that were read before the stall was noticed have started new ones.
         """
@@ -167,12 +172,12 @@ class AdaptiveTimeouts:
 
     def overdue_peers(self, now: float) -> dict[str, str]:
         """Return peers that are awaited for half of a timeout, each reported once, with what is awaited."""
-        found: dict[str, str] = {}
+        awaited: dict[str, str] = {}
         for wait in self._open.values():
             if wait.hint_at() <= now:
                 wait.hinted = True
-                found.setdefault(wait.peer, f"{wait.text} (waited {now - wait.since:.0f} s)")
-        return found
+                awaited.setdefault(wait.peer, f"{wait.text} (waited {now - wait.since:.0f} s)")
+        return awaited
 
     def cancel(self, key: Hashable) -> None:
         """Stop a timer without learning from it."""

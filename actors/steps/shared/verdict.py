@@ -1,10 +1,14 @@
-"""The proofs of wrong work, by which a decision convicts a member. Every voter checks them.
+"""Decides whether signed evidence proves a member's work wrong, so that a decision may *convict* and bar it.
 
-benchmarks/studies/protocols.md says what honest machines differ by. Old decisions are verified by these limits, so
-they may only become lower.
+A member signs each activation or gradient that it sends (its *answer*). A *twin*, another replica of the stage,
+recomputes some answers, and signs a *finding* with random projections of both results. Evidence convicts if enough
+twins agree with each other and not with the answer. Every voter checks that.
+
+benchmarks/studies/protocols.md says what honest machines differ by. Old decisions are verified by these limits, so they
+may only become lower.
 
 Codecs amplify rounding. So a twin that disagrees computes again with 3 % noise, and widens the tolerance by twice its
-own change.
+own change (its *spread*).
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ LOCAL_FACTOR = 10.0
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
 FP8_SPREAD = 0.17
-"""The least spread of a finding with `consensus.allows_fp8`. A twin of another type cannot measure FP8's rounding,
+"""The least spread of a finding with `consensus.allows_fp8`. A twin with another dtype cannot measure FP8's rounding,
 which has moved the input gradient of a stage of SmolLM2-135M by up to this much."""
 STEPS_APART = 2
 """In old evidence, a twin's inner steps may differ from the member's by this many, and a quarter."""
@@ -76,7 +80,7 @@ def distance(one: bytes, other: bytes, *, of_directions: bool = False) -> float:
     a, b = (np.frombuffer(projections, "<f4").astype(np.float64) for projections in (one, other))
     if not (np.isfinite(a).all() and np.isfinite(b).all()):
         return math.inf
-    # the same bits at every voter
+    # `fsum` is exactly rounded, so every voter gets the same bits.
     size_a = math.sqrt(math.fsum(a * a))
     size_b = math.sqrt(math.fsum(b * b))
     if not (size_a and size_b):
@@ -98,7 +102,7 @@ def difference(answer: SignedAnswer, finding: TwinFinding) -> float:
 
 
 def tolerance(answer: SignedAnswer, finding: TwinFinding) -> float:
-    """Return how far it may be."""
+    """Return how far an honest answer may be from the twin's result."""
     return math.hypot(LOCAL_TOLERANCE if is_local(answer, finding) else TOLERANCE, SPREADS * finding.spread)
 
 
@@ -111,7 +115,7 @@ def points_elsewhere(finding: TwinFinding) -> bool:
     """Whether an answer has hardly anything in common with the twin's result, whatever their sizes are."""
     if not 0 < (apart := distance(finding.claimed, finding.own)) < math.inf:
         return apart > 0
-    a, b = (np.frombuffer(one, "<f4").astype(np.float64) for one in (finding.claimed, finding.own))
+    a, b = (np.frombuffer(projections, "<f4").astype(np.float64) for projections in (finding.claimed, finding.own))
     return vector_norm(a / vector_norm(a) - b / vector_norm(b)) > LOCAL_TOLERANCE
 
 
@@ -122,21 +126,22 @@ def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFindin
 
 
 def _is_comparable(answer: SignedAnswer, finding: TwinFinding) -> bool:
-    found = difference(answer, finding)
+    """Whether member and twin had taken about as many inner steps, or differ by more than inner steps explain."""
+    apart = difference(answer, finding)
     is_near = abs(finding.inner_steps - answer.inner_steps) <= STEPS_APART + answer.inner_steps // 4
-    return is_near or OPPOSITE[0] < found < OPPOSITE[1] or found > ABSURD
+    return is_near or OPPOSITE[0] < apart < OPPOSITE[1] or apart > ABSURD
 
 
 def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> bool:
     """Whether twins that had come about as far in the round agree with each other, and not with the answer."""
-    local = any(is_local(answer, one) for one in findings)
-    apart = max(distance(one.own, other.own, of_directions=local) for one, other in combinations(findings, 2))
+    local = any(is_local(answer, finding) for finding in findings)
+    apart = max(distance(first.own, second.own, of_directions=local) for first, second in combinations(findings, 2))
     return all(
-        one.seed == findings[0].seed
-        and _is_comparable(answer, one)
-        and differs(answer, one)
-        and difference(answer, one) > MARGIN * apart
-        for one in findings
+        finding.seed == findings[0].seed
+        and _is_comparable(answer, finding)
+        and differs(answer, finding)
+        and difference(answer, finding) > MARGIN * apart
+        for finding in findings
     )
 
 
@@ -150,7 +155,7 @@ def may_convict(known: Decision, accused: str, accusers: Sequence[str]) -> bool:
 
     A founder is convicted only by founders.
     """
-    founders = [one not in known.contributors for one in accusers]
+    founders = [accuser not in known.contributors for accuser in accusers]
     return any(founders) if accused in known.contributors else all(founders)
 
 
@@ -165,44 +170,49 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recor
     if evidence.step_id <= known.pardoned_until(peer):
         return False
     if answer is not None:
-        accusers = [one.twin for one in evidence.twins]
+        accusers = [finding.twin for finding in evidence.twins]
         stages = {answer.stage}
     else:
-        accusers = [one.witness for one in evidence.parts]
-        stages = {one.stage for one in evidence.parts}
+        accusers = [finding.witness for finding in evidence.parts]
+        stages = {finding.stage for finding in evidence.parts}
+    # There must be exactly as many findings as needed, each from a different accuser other than the accused.
     if not len({*accusers} - {peer}) == len(evidence.twins) + len(evidence.parts) == accusers_needed(known):
         return False
-    if len(stages) > 1 or any(
-        known.is_barred(one) or not stages.issubset(known.assignments.get(one, ())) for one in (peer, *accusers)
-    ):
+    # The accused and all accusers must have been assigned the same stage, and none may be barred.
+    if len(stages) > 1:
         return False
+    for involved in (peer, *accusers):
+        if known.is_barred(involved) or not stages.issubset(known.assignments.get(involved, ())):
+            return False
     if not may_convict(known, peer, accusers):
         return False
     if answer is None:
-        return all(one.peer == peer and is_signed(proofs, one.witness, one) for one in evidence.parts)
+        return all(finding.peer == peer and is_signed(proofs, finding.witness, finding) for finding in evidence.parts)
+    if answer.peer != peer:
+        return False
+    if not recorded and any(is_local(answer, finding) for finding in evidence.twins):
+        return False
     return (
-        answer.peer == peer
-        and (recorded or not any(is_local(answer, one) for one in evidence.twins))
-        and is_signed(proofs, peer, answer)
-        and all(is_finding(proofs, answer, one) for one in evidence.twins)
+        is_signed(proofs, peer, answer)
+        and all(is_finding(proofs, answer, finding) for finding in evidence.twins)
         and are_conclusive(answer, evidence.twins)
     )
 
 
 def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision, *, recorded: bool = False) -> str:
     """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can. See `proves`."""
-    standing = tuple(one for one in known.convicted if decision.pardoned_until(one) <= known.pardoned_until(one))
+    standing = tuple(peer for peer in known.convicted if decision.pardoned_until(peer) <= known.pardoned_until(peer))
     if decision.convicted[: len(standing)] != standing:
         return "a convicted participant would be forgotten"
     new = decision.convicted[len(standing) :]
     if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
         return "a conviction needs a decision of its own"
-    if new != tuple(one.peer for one in decision.evidence) or not all(
-        proves(proofs, known, one, recorded=recorded) for one in decision.evidence
+    if new != tuple(evidence.peer for evidence in decision.evidence) or not all(
+        proves(proofs, known, evidence, recorded=recorded) for evidence in decision.evidence
     ):
         return "its evidence does not prove that work was wrong"
-    back = any(decision.view.member(peer) is not None for peer in decision.convicted)
-    return "a convicted participant would be a member" if back else ""
+    stays_member = any(decision.view.member(peer) is not None for peer in decision.convicted)
+    return "a convicted participant would be a member" if stays_member else ""
 
 
 def grounds(evidence: Evidence) -> str:

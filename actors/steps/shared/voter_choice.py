@@ -1,4 +1,9 @@
-"""The committee and the first leader that a decision names. Leaders propose by these functions, and voters check."""
+"""Chooses the committee and the first leader that a decision names.
+
+In a large run only a *committee* of the members votes. A leader completes each proposal with `with_voters`, and every
+voter repeats the choice in `voters_error`, so a leader cannot pick its own voters. An open run's contributors never
+vote. `consensus/committee.py` has the rules for the seats.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ def new_member(context: StepContext, peer: str, join: AdmissionRequest) -> Voter
 
 
 def _since(context: StepContext) -> int:
+    """Return `Voter.since` for a member that the next view admits."""
     return context.view.number + 1 if context.view.committee and context.view.number > 0 else 0
 
 
@@ -29,12 +35,15 @@ def with_voters(context: StepContext, draft: Decision) -> Decision:
     if committee and not draft.liars:  # a leader that may lie must not stay for as long as it likes
         me = context.me.peer_id
         here = context.peers.reachable
+        # Prefer this participant itself, then a reachable member, then one that already votes.
         leader = min(committee, key=lambda peer: (peer != me, peer not in here, not view.has_vote(peer)))
-    number = view.number + (committee != view.committee or draft.members != view.members)
+    changes_view = committee != view.committee or draft.members != view.members
+    number = view.number + 1 if changes_view else view.number
     return replace(draft, view_number=number, committee=committee, leader=leader)
 
 
 def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
+    """Return the committee that a proposal must name; empty if all its members vote."""
     view = context.view
     is_settled = view.number > 0 and not lacks_committee(view, context.setup.committee_size)
     if decision.record is not None or (is_settled and decision.members == view.members):
@@ -44,11 +53,11 @@ def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
     seated = {peer for peer in view.committee or view.peers if view.member(peer) in stay}
     guests = set(decision.tickets.values())
     size = context.setup.committee_size
-    eligible = [one for one in decision.members if one.peer_id not in decision.contributors]
+    eligible = [member for member in decision.members if member.peer_id not in decision.contributors]
     committee = choose_committee(eligible, seated, decision.group_by_peer, guests, size, view.liars)
     if committee or len(eligible) == len(decision.members):
         return committee
-    return tuple(one.peer_id for one in eligible)
+    return tuple(member.peer_id for member in eligible)
 
 
 def voters_error(context: StepContext, decision: Decision) -> str:
@@ -56,7 +65,7 @@ def voters_error(context: StepContext, decision: Decision) -> str:
     view = context.view
     if decision.members != view.members:
         since = _since(context)
-        if any(one.since != since and view.member(one.peer_id) != one for one in decision.members):
+        if any(member.since != since and view.member(member.peer_id) != member for member in decision.members):
             return "it changes how long a member has stayed"
     if decision.reserved != context.setup.layout.reserved:
         return "it changes the reserved stages"
