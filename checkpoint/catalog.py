@@ -109,7 +109,7 @@ def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEnt
 
 
 def is_far_above(loss: float, lowest: float, *, fine_tuning: bool = False) -> bool:
-    """Whether a loss means that the training has diverged since it was at `lowest`. Noise between batches is smaller."""
+    """Whether a loss means that the training has diverged since it was at `lowest`. Mere noise is smaller."""
     margin = FINE_TUNING_MARGIN if fine_tuning else LOSS_MARGIN
     # This is LOSS_FACTOR * lowest + margin, in a form that also suits a negative custom loss. `not <=` catches NaN.
     return not loss <= lowest + (LOSS_FACTOR - 1) * abs(lowest) + margin

@@ -83,7 +83,7 @@ class CheckpointSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class StartingPoint:
-    """Where a run begins. The driver reads these values from a checkpoint, which participants may not be able to open."""
+    """Where a run begins. The driver reads this from a checkpoint, which participants may not be able to open."""
 
     first_sample: Annotated[int, Interval(ge=0, le=10**18)] = 0
     """The number of the first training sample that this run takes from its corpus."""

@@ -1,4 +1,8 @@
-"""What the manifest and the indexes of a sealed checkpoint say about its keys. `checkpoint.sealing` uses them."""
+"""What the manifest and the indexes of a sealed checkpoint say about its keys. `checkpoint.sealing` uses them.
+
+A *sealed* checkpoint is encrypted, with one key for each layer that a writer saves. Each key is split into *shares*,
+one for each *trustee*, and `threshold` shares rebuild it. The core only parses and stores these records.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class SealTerms:
 
     @cached_property
     def digest(self) -> str:
-        """Stands for the terms."""
+        """The hash of the terms, by which an index names them."""
         return digest(encode(self.to_json()))
 
     @property
@@ -74,9 +78,11 @@ class SealTerms:
         """
         if end := _CODEC_END.fullmatch(tensor):
             return int(end["block"]) + (2 if end["side"] == "receiver" else 1)
-        if (found := _PLACE.fullmatch(tensor)) is None:
+        if (place := _PLACE.fullmatch(tensor)) is None:
             raise ValueError(f"tensor {tensor!r} belongs to no layer, so it cannot be sealed.")
-        return int(found["block"]) + 1 if found["block"] else 0 if found["first"] else len(self.layer_shares) - 1
+        if place["block"]:
+            return int(place["block"]) + 1
+        return 0 if place["first"] else len(self.layer_shares) - 1
 
     def to_json(self) -> JsonObject:
         """Return the terms as a JSON object."""
@@ -87,7 +93,9 @@ class SealTerms:
     def from_json(cls, value: Any, where: str = "the seal") -> SealTerms:
         """Parse the object of `to_json`. Raises MalformedError."""
         fields = Fields(value, where)
-        trustees = fields.items("trustees", MAX_TRUSTEES, lambda one, at: Fields({"": one}, at).name("", PUBLIC_KEY))
+        trustees = fields.items(
+            "trustees", MAX_TRUSTEES, lambda trustee, at: Fields({"": trustee}, at).name("", PUBLIC_KEY)
+        )
         terms = cls(
             fields.name("owner", PUBLIC_KEY),
             fields.text("training", 256),
@@ -122,7 +130,7 @@ class SealedKey:
         """Parse the object of `to_json`. Raises MalformedError."""
 
         def hexadecimal(name: str, size: int) -> tuple[str, ...]:
-            return fields.items(name, MAX_TRUSTEES, lambda one, at: Fields({name: one}, at).digest(name, 2 * size))
+            return fields.items(name, MAX_TRUSTEES, lambda item, at: Fields({name: item}, at).digest(name, 2 * size))
 
         fields = Fields(value, where)
         key = cls(

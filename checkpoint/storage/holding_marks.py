@@ -1,5 +1,7 @@
 """Who has held which layers, as a store remembers it: in each manifest, and in a mark for every assignment.
 
+A run can limit the share of the model that a participant (by its key) or a group ever receives, also across resumes.
+
 A mark is an empty file `holdings/KEY.GROUP.FIRST-STOP`. So one listing reads them all, no write can take one back, and
 a run that resumes from an old checkpoint still learns what was assigned after it.
 """
@@ -20,13 +22,13 @@ _MARK = re.compile(r"([a-z0-9_-]{1,64})\.([a-z0-9_-]{0,64})\.([0-9]{1,5})-([0-9]
 
 def marks_of(holdings: Iterable[Holding]) -> list[str]:
     """Return the names of their marks."""
-    return [f"{one.key}.{one.group}.{first}-{stop}" for one in holdings for first, stop in one.spans]
+    return [f"{holding.key}.{holding.group}.{first}-{stop}" for holding in holdings for first, stop in holding.spans]
 
 
 def from_marks(names: Iterable[object]) -> list[Holding]:
-    """Return what marks say. Other names, such as those of temporary files, say nothing."""
-    found = (_MARK.fullmatch(name) for name in names if isinstance(name, str))
-    return [Holding(mark[1], mark[2], ((int(mark[3]), int(mark[4])),)) for mark in found if mark]
+    """Parse the names of marks. Other names, such as those of temporary files, are ignored."""
+    matches = (_MARK.fullmatch(name) for name in names if isinstance(name, str))
+    return [Holding(mark[1], mark[2], ((int(mark[3]), int(mark[4])),)) for mark in matches if mark]
 
 
 def in_manifest(manifest: Manifest) -> list[Holding]:

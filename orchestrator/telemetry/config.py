@@ -21,16 +21,16 @@ WANDB_MODES = {
 
 def tracker_defaults() -> dict[str, str]:
     """Return the settings that the variables of wandb and MLflow give. They count unless a setting is given."""
-    found = {}
+    defaults = {}
     if experiment := os.environ.get("MLFLOW_EXPERIMENT_NAME"):
-        found["telemetry.mlflow_experiment"] = experiment
+        defaults["telemetry.mlflow_experiment"] = experiment
     if project := os.environ.get("WANDB_PROJECT"):
-        found["telemetry.wandb_project"] = project
-    if mode := WANDB_MODES.get(os.environ.get("WANDB_MODE", "")):  # wandb itself names any other value
-        found["telemetry.wandb"] = mode
+        defaults["telemetry.wandb_project"] = project
+    if mode := WANDB_MODES.get(os.environ.get("WANDB_MODE", "")):  # wandb reports invalid values
+        defaults["telemetry.wandb"] = mode
     if os.environ.get("WANDB_DISABLED", "").lower() in ("true", "1", "yes"):
-        found["telemetry.wandb"] = "disabled"
-    return found
+        defaults["telemetry.wandb"] = "disabled"
+    return defaults
 
 
 def is_task_name(entry: str) -> bool:

@@ -1,4 +1,8 @@
-"""The outputs of the process that a user has started: the live page, the display, Ray's metrics and wandb."""
+"""The outputs of the process that a user has started: the live page, the display, Ray's metrics and wandb.
+
+The driver passes `add_driver_outputs` to `Telemetry.open`. A participant that takes over the report only prints lines;
+see `add_line_progress`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from orchestrator.telemetry.terminal.progress import make_progress
 
 
 def add_driver_outputs(telemetry: Telemetry, run: OpenedRun, display: Callable[[], Sink] | None = None) -> None:
-    """Open those that the settings enable. `display` makes another display than `telemetry.progress` names."""
+    """Open the outputs that the settings enable. `display`, if given, replaces the one of `telemetry.progress`."""
     settings = run.settings
     run_id = run.report.run_id
     if settings.live_page:

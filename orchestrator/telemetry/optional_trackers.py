@@ -1,4 +1,8 @@
-"""Reaches the trackers that are off by default. Their extension is loaded only for a run that turns one on."""
+"""Checks and opens the optional experiment trackers.
+
+TensorBoard and MLflow are off by default, and are implemented by an extension. It is loaded only for a run that turns
+one of them on.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def check_trackers(settings: TelemetrySettings) -> None:
 def optional_trackers(
     settings: TelemetrySettings, run_id: str, folder: Path, resolved_config: Mapping[str, Any], *, trains: bool
 ) -> SinkMakers:
-    """Return what opens each tracker that is on, by its name. Raises MissingExtensionError."""
+    """Return name -> a function that opens the tracker, for each that is on. Raises MissingExtensionError."""
     if setting := _first_turned_on(settings):
         return _SINK_MAKERS.require(setting)(settings, run_id, folder, resolved_config, trains)
     return {}

@@ -18,4 +18,4 @@ def folder_of_run(run_id: str) -> Path:
     """Return the folder of a run that was started or joined from the working directory. It may not exist."""
     started = Path(TelemetryConfig().output) / run_id
     joined = (guest / run_id for guest in sorted(Path(JOINED_REPORTS).glob("*")))
-    return next((one for one in (started, *joined) if one.is_dir()), started)
+    return next((folder for folder in (started, *joined) if folder.is_dir()), started)

@@ -1,4 +1,9 @@
-"""The states of participants while a run ends. Everybody then leaves the mesh, and gossip takes that for faults."""
+"""Corrects the states of participants while a run ends.
+
+When a run ends, everybody leaves the mesh, and gossip takes that for faults. `Telemetry` passes each status through
+`RunEnd`, so that the report does not show healthy participants as lost. *Contributors* are the machines that take part
+in an open run.
+"""
 
 from __future__ import annotations
 
@@ -11,19 +16,19 @@ IN_DOUBT = ("suspect", "dead")
 
 
 class RunEnd:
-    """Takes each status of one start of a run."""
+    """Follows the statuses and events of one start of a run, to tell when it begins to end."""
 
     def __init__(self) -> None:
         self._is_ending = False
         self._well: set[str] = set()
-        """Those who were in no doubt before the run began to end."""
+        """The participants that were neither suspect nor dead before the run began to end."""
 
     def take_event(self, event: Event) -> None:
         """Take an event, which may come before a status has it."""
         self._is_ending |= event.name in (RunStopping.__name__, RunFinished.__name__)
 
     def leavers(self, last: MeshStatus) -> list[ParticipantStatus]:
-        """Return the contributors as the end leaves them. The last status may be older than their exit."""
+        """Return the healthy contributors with the state `left`, since the last status may be older than their exit."""
         names = self._well & {participant.name for participant in last.contributors} if self._is_ending else set()
         return [replace(participant, state="left") for participant in last.participants if participant.name in names]
 

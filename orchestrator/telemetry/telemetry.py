@@ -1,4 +1,9 @@
-"""Distributes a run's commits, events and status to the display, the report files, Ray metrics and trackers."""
+"""Distributes a run's commits, events and status to the display, the report files, Ray metrics and trackers.
+
+The driver, or a participant that has taken over the report, opens one `Telemetry` and passes it all that it hears of
+the run. `Telemetry` adds each item to the `Report`, which drops repeats, and forwards the new ones to every output
+(*sink*). The report also merges events into *incidents*, the sentences that a user reads.
+"""
 
 from __future__ import annotations
 
@@ -133,11 +138,11 @@ class Telemetry:
 
         Args:
             config: which outputs.
-            run_id: of the run.
+            run_id: the run's id.
             folder: for the report files.
-            resolved_config: of the run, for the report.
+            resolved_config: the run's settings, for the report.
             command: command line, for the report.
-            total_steps: of the run.
+            total_steps: the number of steps; 0 for a run that only serves.
             participants: names of those that the run begins with.
             console: for the display.
             resume: continue the files in the folder instead of beginning new ones.
@@ -180,7 +185,7 @@ class Telemetry:
             self._trackers.append(sink)
 
     def add_display(self, make: Callable[[], Sink], console: Console) -> None:
-        """Open the progress display. While there is none from now on, failures of outputs are printed on `console`."""
+        """Open the progress display. Whenever it is missing later, outputs' failures are printed on `console`."""
         self._console = console  # not earlier: the display tells of the outputs before it
         self.add("progress", make)
 
@@ -204,13 +209,14 @@ class Telemetry:
         self._tell(self._report.incidents.advance)
 
     def begin(self, genesis: Genesis) -> None:
-        """The run has begun with these participants, in this process or in an earlier one whose files it resumes."""
+        """Record that the run has begun with these participants, in this process or in an earlier one whose files it
+        resumes."""
         self._newest_slot = -1
         self._each(lambda sink: sink.begin(genesis) if isinstance(sink, Recorder) else None)
         self.show_past()
 
     def restarted(self, resolved_config: Mapping[str, Any]) -> None:
-        """The driver starts the run again with this config. Its steps replace those that were given up."""
+        """Note that the driver starts the run again with this config. Its steps replace those that were given up."""
         self._report.restarted(resolved_config)
         self._run_end = RunEnd()
         self._expected = None
@@ -238,8 +244,8 @@ class Telemetry:
 
     def bottleneck(self) -> str:
         """Return the report's sentence on what limits the run; empty while that is unknown."""
-        found = self._report.bottleneck
-        return "" if found is None else found.sentence
+        bottleneck = self._report.bottleneck
+        return "" if bottleneck is None else bottleneck.sentence
 
     @property
     def has_ended(self) -> bool:
@@ -356,6 +362,7 @@ class Telemetry:
             self._each(partial(_tell, incident))
 
     def _each(self, work: Callable[[Sink], None]) -> None:
+        """Call `work` for every output. Warn once of one that is delayed, and disable one that raises anything else."""
         for name, sink in list(self._sinks.items()):
             try:
                 work(sink)

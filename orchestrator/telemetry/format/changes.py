@@ -1,4 +1,8 @@
-"""The owner's changes and the rollbacks after spikes, as reports and pages have them."""
+"""The owner's changes and the rollbacks after spikes, as reports and pages have them.
+
+A *change* is decided while a run trains: new values from `tessera set`, or a skip of samples after a spike of the loss.
+This module removes what is private from it, and words it for the report, the charts and the trackers.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,13 @@ class ShownChange:
 
 
 def resolved_changes(changes: Iterable[Change], steering: Steering) -> tuple[Change, ...]:
-    """Return changes with the numbers that `now` and `+500` have stood for."""
+    """Return the changes with relative values, such as `now` and `+500`, replaced by the numbers they meant."""
     return tuple(replace(change, settings=json.dumps(steering.resolved(change))) for change in changes)
 
 
 def shown_changes(changes: Iterable[Change]) -> list[ShownChange]:
     """Return the changes of a decision or a status."""
-    return [ShownChange(one.step, described(shareable(one.values)), one.skipped, one.is_not_finite) for one in changes]
+    return [
+        ShownChange(change.step, described(shareable(change.values)), change.skipped, change.is_not_finite)
+        for change in changes
+    ]

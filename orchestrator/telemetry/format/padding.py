@@ -1,7 +1,7 @@
 """The padding among a run's tokens.
 
-A step's record counts rows times their length, since that is the work that is computed, sent and credited. The start
-knows which share of that is padding, and every output that has tokens says so.
+A step's record counts rows times their length, since that is the work that is computed, sent and credited. The event
+`DataFound` at the start of a run says which share of that is padding, and every output that shows tokens adds it.
 """
 
 from __future__ import annotations

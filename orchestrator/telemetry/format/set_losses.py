@@ -1,4 +1,8 @@
-"""The losses of a lesson's sets of rows in a report. The extension for `train.objective=teach` judges them."""
+"""The validation losses of a lesson, as a report has them.
+
+A *lesson* (`train.objective=teach`) teaches a model new answers. Its validations have one loss for each of several sets
+of rows. The core only names and stores these losses, and the extension for lessons turns them into scores.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""States of participants, and whose gossip view differs."""
+"""Symbols and names for the states of participants, and questions about a status that several displays share.
+
+Each participant learns by gossip who is present, and reports a hash of that *view*. The *observer* is the participant
+from which a status comes.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,8 @@ def empty_stages(status: MeshStatus) -> list[int]:
 
 
 def group_name(group: str, participants: Iterable[str]) -> str:
-    """Return how people call a group that shares one limit: `site-ada` is Ada if a participant has that name."""
+    """Return the display name of a group with a common limit on its share of the model: `site-ada` is Ada if a
+    participant has that name."""
     if group == "site-cluster":
         return "the owner's machines"
     return next((name for name in participants if f"site-{name.lower()}" == group), group)

@@ -11,7 +11,7 @@ from sharding.extensions import Hook
 
 @dataclass(frozen=True, kw_only=True)
 class ReportStyle:
-    """The defaults are those of an ordinary run."""
+    """Options of the terminal and the page. The defaults are those of an ordinary run."""
 
     announces_page: bool = True
     """Whether the terminal names the live page, unless it is verbose anyway."""

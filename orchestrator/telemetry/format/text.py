@@ -1,4 +1,4 @@
-"""How numbers and names are written for people: short, with units, and never longer than they were meant to be."""
+"""Formats numbers, durations and names for the terminal and the page: short, with units, and of bounded length."""
 
 from __future__ import annotations
 
@@ -21,12 +21,18 @@ def scaled(value: float, base: float, suffixes: Sequence[str]) -> str:
     if not math.isfinite(value):
         return "–"
     index = 0
+    # From 999.5 on, a value would be rounded to 1000, so it gets the next suffix.
     while abs(value) >= base * 0.9995 and index < len(suffixes) - 1:
         value /= base
         index += 1
     magnitude = abs(value)
     whole = magnitude >= 100 or (index == 0 and value == int(value))
-    digits = 0 if whole else 1 if magnitude >= 10 else 2
+    if whole:
+        digits = 0
+    elif magnitude >= 10:
+        digits = 1
+    else:
+        digits = 2
     return f"{value:.{digits}f}{suffixes[index]}"
 
 
@@ -69,7 +75,7 @@ def duration(seconds: float | None) -> str:
 
 
 def loss(value: float | None) -> str:
-    """Losses carry four decimals; runs are compared by them."""
+    """Format a loss with four decimals, since runs are compared by it."""
     return "–" if value is None else f"{value:.4f}"
 
 
@@ -81,7 +87,12 @@ def share(value: float | None) -> str:
 
 def layers(first: int, last: int, embedding: bool, head: bool) -> str:
     """A stage's part of the model: `embedding + layers 0–3`. `last` is one past the last layer."""
-    blocks = "" if last <= first else f"layer {first}" if last == first + 1 else f"layers {first}–{last - 1}"
+    if last <= first:
+        blocks = ""
+    elif last == first + 1:
+        blocks = f"layer {first}"
+    else:
+        blocks = f"layers {first}–{last - 1}"
     parts = ["embedding" if embedding else "", blocks, "head" if head else ""]
     return " + ".join(part for part in parts if part) or "nothing"
 
@@ -105,7 +116,7 @@ def sparkline(values: Sequence[float], width: int) -> str:
 
 
 def split[T](values: Sequence[T], parts: int) -> list[Sequence[T]]:
-    """Consecutive runs of nearly equal length: at most `parts`, none empty."""
+    """Split values into at most `parts` consecutive runs of nearly equal length, none empty."""
     parts = min(parts, len(values))
     return [values[i * len(values) // parts : (i + 1) * len(values) // parts] for i in range(parts)]
 

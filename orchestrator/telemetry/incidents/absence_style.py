@@ -1,4 +1,9 @@
-"""How the terminal and the pages show that a participant is absent. An extension may supply another way."""
+"""How the terminal and the pages show that a participant is absent. An extension may supply another way.
+
+In a cluster, an absent participant is a fault. In a club, whose members switch their machines off, it is normal. The
+displays ask an `AbsenceStyle` for their words and warnings, so that they need not know the kind of run. The base class
+is the cluster's style, and most of its methods add nothing.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +16,11 @@ from orchestrator.telemetry.incidents.run_history import RunHistory
 from sharding.extensions import Hook
 
 type TakeEvent = Callable[[float, Event], bool]
-"""Takes an event with its time, and returns whether all about it has been said."""
+"""Takes an event with its time. Returns True if it has dealt with the event, which the incident log then skips."""
 
 
 class AbsenceStyle:
-    """An absent participant is lost, as a cluster's node is. That is a fault, and is shown as one."""
+    """The default style: an absent participant is lost, like a cluster's node, and is shown as a fault."""
 
     warns_of_lost_voters = True
     """Whether the status lists the voters that cannot be reached. One more loss may then pause the run."""
@@ -57,7 +62,7 @@ class AbsenceStyle:
         return status
 
     def narrator(self, history: RunHistory) -> TakeEvent:
-        """Return what may tell of an absence before the log makes an incident of it."""
+        """Return a function that sees each event before the incident log does, and may report an absence itself."""
         return lambda at, event: False
 
 

@@ -1,4 +1,8 @@
-"""Participants that come and go as planned, and who is awaited before the first step."""
+"""Follows the participants that come and go as planned, and says who is awaited before the first step.
+
+One join or leave causes events at many participants. `IncidentLog` passes them to `Arrivals`, which merges them into
+one *incident*: a sentence for the user, with a beginning and an end. Unplanned absences are in `outages`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from orchestrator.telemetry.incidents.waiting import waiting_for
 
 @dataclass
 class Planned(Incident):
-    """Something that is told once it is done."""
+    """An expected incident, which is shown to the user only once it has ended."""
 
     @property
     def time(self) -> float:
@@ -67,7 +71,8 @@ class Leaving(Planned):
 
     reason: str = ""
     keeps_vote: bool = False
-    """It has ended without leaving the committed view, so no change of the view tells of its return."""
+    """Whether the process has ended while it stays in the committed view. No change of view will announce its return.
+    """
 
     @property
     def sentence(self) -> str:
@@ -86,7 +91,7 @@ class Arrivals:
     A participant's own events reach only its site. Other sites see it in gossip, and then in the committed view.
 
     Args:
-        history: of the run.
+        history: receives the incidents.
         began: when the user started it.
         expected: participants that the run begins with; 0 if that is not known.
     """
@@ -96,7 +101,8 @@ class Arrivals:
         self._present: dict[str, float] = {}
         """Participant -> when gossip first had it."""
         self._voters: set[str] = set()
-        """Participants that were seen to enter or drop out of the view. If they enter again, they end an outage."""
+        """Participants that were seen to enter or drop out of the view. If one enters again, that is the end of an
+        outage, and no join."""
         self._dropped: set[str] = set()
         """Participants that are out of the view now."""
         self._start: Gathering | None = Gathering(began, Severity.INFO, expected=expected) if expected else None
@@ -104,7 +110,7 @@ class Arrivals:
         self._leaves: dict[str, Leaving] = {}
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
-        """Take an event."""
+        """Update the joins and leaves with an event that `reporter` has reported at the time `at`."""
         if isinstance(event, MemberJoined | RunRestarted):  # a report may go on after a stop
             self._history.is_stopping = False
         match event:
@@ -139,7 +145,7 @@ class Arrivals:
                 self._left(at, name, certainly=True)
             case ParticipantLeft():
                 self._left(at, reporter, certainly=True)
-            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # that notice tells the rest
+            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # its own notice covers them
                 for name in gone:
                     for unfinished in (self._joins.pop(name, None), self._leaves.pop(name, None)):
                         if unfinished is not None and unfinished.ended is None:
@@ -152,6 +158,7 @@ class Arrivals:
                 pass
 
     def _found(self, at: float, name: str) -> None:
+        """Note that gossip has a participant, and end the gathering once all first participants are here."""
         self._present.setdefault(name, at)
         self._history.gone.discard(name)
         if self._start is not None:
@@ -167,7 +174,7 @@ class Arrivals:
         return name in self._leaves and self._leaves[name].ended is not None
 
     def _joining(self, at: float, name: str) -> None:
-        """A participant begins to join, for the first time or again."""
+        """Open a join, for the first time or again. A participant that has kept its vote is back without one."""
         if (leave := self._leaves.pop(name, None)) is not None and leave.ended is None:
             self._history.remove(leave)  # the process that wanted to leave has ended first
         if leave is not None and leave.keeps_vote and name not in self._dropped:
@@ -180,6 +187,7 @@ class Arrivals:
             self._history.add(join)
 
     def _joined(self, at: float, name: str, stage: int | None) -> None:
+        """Complete a participant's join, now that it is in the committed view."""
         if self._has_left(name):
             self._joining(at, name)
         elif name not in self._voters:
@@ -191,8 +199,11 @@ class Arrivals:
             self._history.joining.discard(name)
 
     def _left(self, at: float, name: str, *, certainly: bool = False) -> None:
-        """A participant is out of the committed view: it has left if it wanted to, else it may come back."""
-        if name in self._joins and not certainly:  # the vote of its earlier process
+        """Handle a participant that is out of the committed view, or, with `certainly`, is known to have left.
+
+        Without `certainly`, it has left only if it announced that. Otherwise it may come back.
+        """
+        if name in self._joins and not certainly:  # only the vote of its earlier process was removed
             return
         if (join := self._joins.pop(name, None)) is not None:
             self._history.joining.discard(name)
@@ -217,12 +228,13 @@ def awaited(status: MeshStatus, expected: Sequence[str]) -> str:
     """Say who is missing, or whose stage is not built yet.
 
     Args:
-        status: of the mesh, as one participant sees it.
+        status: the mesh, as one participant sees it.
         expected: names of the participants that the run begins with.
     """
     states = {member.name: member.state for member in status.participants}
     missing = [name for name in expected if states.get(name, "dead") in ("dead", "left")]
-    if needed := absences_in(status).expected_wait(status) if missing else waiting_for(status):
+    needed = absences_in(status).expected_wait(status) if missing else waiting_for(status)
+    if needed:
         return needed
     if missing:
         return f"waiting for {len(missing)} of {len(expected)} participants: {names(missing)}"

@@ -21,8 +21,11 @@ class Evaluated(RunEvent):
         """The commits, and the first figures."""
         same = self.first_commit == self.commit
         commits = f"step {self.commit}" if same else f"steps {self.first_commit} to {self.commit}"
-        shown = ", ".join(f"{one.task} {one.metric} {one.value:.4g}" for one in self.figures[:SHOWN_FIGURES])
-        return f"evaluation after {commits}: {shown}{', and more' * (len(self.figures) > SHOWN_FIGURES)}"
+        shown = ", ".join(
+            f"{figure.task} {figure.metric} {figure.value:.4g}" for figure in self.figures[:SHOWN_FIGURES]
+        )
+        more = ", and more" if len(self.figures) > SHOWN_FIGURES else ""
+        return f"evaluation after {commits}: {shown}{more}"
 
 
 @event("evaluation", Severity.WARNING)

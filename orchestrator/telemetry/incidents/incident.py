@@ -1,4 +1,9 @@
-"""An incident: something that happened in a run, whoever has reported it."""
+"""An incident: something that happened in a run, whoever has reported it.
+
+An *event* is what one participant reports. An incident merges all events about one thing, such as a lost node, into one
+sentence for the user. It *ends* when that thing is over, and is *settled* when its sentence is final. It is *told*,
+which means shown in the terminal, once it is settled. A problem that lasts is also told while it goes on.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from typing import Any, ClassVar, Literal
 from actors.run_events.base import Severity
 
 MAX_NAMES = 4
-"""Names that a sentence lists."""
+"""The most names that a sentence lists."""
 Change = Literal["lost", "left", "joined"]
 
 
@@ -30,9 +35,9 @@ class Incident:
     is_settled: bool = False
     """Whether the incident's sentence does not change any more."""
     cut_short: bool = False
-    """The run has ended first."""
+    """Whether the run has ended before the incident did."""
     told: int = 0
-    """0: not told; 1: told while it went on; 2: told."""
+    """How far the user has been told: 0 not at all, 1 while it went on, 2 in its final form."""
     after_step: int | None = None
     """The number of steps that were committed at its `time`; None if this report has no earlier step."""
     change: Change | None = None
@@ -55,7 +60,12 @@ class Incident:
     def is_news(self, now: float) -> bool:
         """Return whether the user should read it now, and count that as told."""
         lasts = self.severity is not Severity.INFO and now - self.began >= self.patience_s
-        due = 2 if self.is_settled else 1 if self.ended is None and lasts else 0
+        if self.is_settled:
+            due = 2
+        elif self.ended is None and lasts:
+            due = 1
+        else:
+            due = 0
         is_news = due > self.told
         self.told = max(due, self.told)
         return is_news
@@ -82,7 +92,7 @@ class Notice(Incident):
 
     text: str = ""
     others: int = 0
-    """Participants that report the same."""
+    """The number of other participants that report the same."""
     repeats: int = 0
 
     @property

@@ -1,4 +1,10 @@
-"""Turns the events of many participants into incidents, in the order of time."""
+"""Turns the events of many participants into incidents, in the order of time.
+
+An *incident* is one sentence for the user about one thing that has happened; see `incident`. The report adds every
+event and commit to an `IncidentLog`, and `Telemetry` calls `advance` to get what the user should read now. Events wait
+a moment to be sorted by time. Then `Arrivals`, `Outages` and `Pauses` merge those that belong together, and `Notices`
+shows the others one by one, without repeats.
+"""
 
 from __future__ import annotations
 
@@ -50,22 +56,23 @@ GATHER_S = 2.0
 REPEAT_S = 600.0
 """What is reported again within this time is not told again."""
 MAX_SHOWN = 16_000
-"""The characters of a traceback or of stacks."""
+"""The most characters that are shown of a traceback or of stacks."""
 MAX_KNOWN = 1000
-"""Notices that are remembered."""
+"""The most notices that are remembered, to recognise repeats."""
 UNUSUAL_REFUSALS = ("wrong-version", "wrong-run", "wrong-identity", "handler-failed", "accept")
-"""Reasons. Others occur whenever a participant restarts, or a port scanner comes by; `tessera status` counts them."""
+"""The reasons for refusing a message that are shown. Others occur whenever a participant restarts, or a port scanner
+comes by; `tessera status` counts them."""
 SUBJECTS = ("participant", "peer", "name", "leader")
-"""Fields that say who reports, not what."""
+"""The fields that are ignored when events are compared, since they say who reports, and not what."""
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
 """The events that hold only until their participant has its state."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
-_DECIDED = tuple(one.__name__ for one in (PartRaised, SettingsSteered, SamplesSkipped, SpikeSkipped, SpikeTrained))
-"""All participants report these events, so their number says nothing."""
+_DECIDED = tuple(kind.__name__ for kind in (PartRaised, SettingsSteered, SamplesSkipped, SpikeSkipped, SpikeTrained))
+"""The events that all participants report, so that a notice does not count their reporters."""
 FOLLOWED: dict[str, type[RunEvent]] = {
-    one.__name__: one
-    for one in (
+    kind.__name__: kind
+    for kind in (
         FaultInjected, LeaveAnnounced, MemberDied, MemberJoined, MemberLeft, NewcomerFailed, NewcomerStarted,
         ParticipantAnswers, ParticipantKilled, ParticipantLeft, ParticipantLost, ProcessRestarted, RollbackProposed,
         RolledBack, RunFinished, SnapshotRestored, StageRequested, StageServed, StateDropped, StateFetched, StepPaused,
@@ -77,8 +84,8 @@ REORDER_S = 1.0
 """Events wait this long for earlier ones of other participants. Less: causes come after their effects. More: the user
 reads everything later."""
 MAX_WAITING = 4096
-"""Beyond this many waiting ones, the earliest do not wait any longer: a journal that is read brings a whole run at
-once."""
+"""The most events that wait to be sorted. Beyond it, the earliest are handled at once: reading a journal adds a whole
+run's events in one go."""
 
 
 class Notices:
@@ -94,7 +101,7 @@ class Notices:
         self._shares_cores = False
 
     def take(self, at: float, event: Event) -> None:
-        """Take an event."""
+        """Add a notice for an event, unless the event is hidden, a detail, or a repeat of a recent one."""
         self._follow_partition(event)
         if event.name in (SnapshotRestored.__name__, StateFetched.__name__):
             self._end_waits(at, event.participant)
@@ -109,7 +116,8 @@ class Notices:
         known = self._known.get(key)
         if known is not None and at - known.began < REPEAT_S:
             is_decided = event.name in _DECIDED
-            known.others += event.participant != known.participant and not (known.is_settled or is_decided)
+            if event.participant != known.participant and not (known.is_settled or is_decided):
+                known.others += 1
             known.repeats += 1
             return
         text = f"a message or connection was refused: {event.detail}" if _is_refusal(event) else event.detail
@@ -127,12 +135,12 @@ class Notices:
             self._loading[event.participant] = [*self._loading.get(event.participant, [])[-MAX_KNOWN:], notice]
 
     def _end_waits(self, at: float, name: str) -> None:
-        """The page must not go on showing a wait as a problem once it is over."""
+        """Replace a participant's notices of waiting by one of success, so that the page no longer shows a problem."""
         if not (waits := self._loading.pop(name, None)):
             return
         for notice in waits:
             self._history.remove(notice)
-        self._known = {key: one for key, one in self._known.items() if one not in waits}
+        self._known = {key: notice for key, notice in self._known.items() if notice not in waits}
         text = f"{name} has its part of the model, after waiting {about(at - waits[0].began)} for it"
         self._history.add(Notice(at, Severity.INFO, name, at, is_settled=True, text=text))
 
@@ -162,7 +170,7 @@ def _is_refusal(event: Event) -> bool:
 
 
 def _key(event: Event) -> object:
-    """Return what is equal if two events tell the same."""
+    """Return a key that is equal for two events that report the same thing."""
     if _is_refusal(event):
         return event.name, event.data.get("reason")
     if event.name == PartRaised.__name__:  # replicas often meet the same exception at once
@@ -197,7 +205,7 @@ class Pauses:
         self._rollbacks: set[tuple[int, int]] = set()
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
-        """Take an event."""
+        """Begin or end a pause, or add the notice of a rollback, according to an event."""
         match event:
             case StepPaused(reason=reason) if self._history.steps.began:  # before, stages are being built
                 if self._pause is None:
@@ -245,7 +253,10 @@ class Pauses:
 
 
 class IncidentLog:
-    """Pure: the caller passes the time. Bounded by the number of participants and `MAX_INCIDENTS`.
+    """Collects events and commits, and returns the incidents to show.
+
+    It has no clock: the caller passes the time. Its memory is bounded by the number of participants and
+    `MAX_INCIDENTS`.
 
     Args:
         began: when the user started the run, Unix time in seconds as everywhere here.
@@ -271,10 +282,12 @@ class IncidentLog:
     def add_commit(self, record: CommitRecord, at: float) -> None:
         """Take a committed step."""
         first, end = record.round or (record.step, record.step + 1)
+        # A round of local steps counts once, with its last step.
         if record.step + 1 == end:
             self._wait(at, StepTime(record.step, record.tokens, record.seconds, end - first, record.dropped_tokens))
 
     def _wait(self, at: float, item: Event | StepTime) -> None:
+        """Queue an event or a commit until those before it have had time to arrive."""
         heapq.heappush(self._waiting, (at, next(self._count), item))
         if len(self._waiting) > MAX_WAITING:
             at, _, item = heapq.heappop(self._waiting)
@@ -287,7 +300,7 @@ class IncidentLog:
 
     @property
     def waiting_events(self) -> list[Event]:
-        """Those that are part of no incident yet."""
+        """The events that still wait to be sorted, and so are part of no incident yet."""
         return [item for _, _, item in sorted(self._waiting) if isinstance(item, Event)]
 
     @property
@@ -305,7 +318,10 @@ class IncidentLog:
         return self._news(now)
 
     def skip_past(self) -> None:
-        """What was added so far is from the journals of an earlier process: it stays in the report, and is no news."""
+        """Treat all that was added so far as already shown: it stays in the report, but is not news.
+
+        Call it after reading the journals of an earlier process.
+        """
         while self._waiting:
             at, _, item = heapq.heappop(self._waiting)
             self._take(at, item)
@@ -315,7 +331,7 @@ class IncidentLog:
                 incident.told = 2
 
     def finish(self, now: float) -> list[Incident]:
-        """Return what was not told yet. The run has ended."""
+        """End all open incidents because the run has ended, and return those that were not told yet."""
         news = self.advance(now + REORDER_S)
         for incident in self._history.incidents:
             if incident.ended is None:
@@ -326,7 +342,7 @@ class IncidentLog:
 
     def to_list(self) -> list[dict[str, Any]]:
         """Return all incidents for report.json, by time."""
-        return [incident.to_dict() for incident in sorted(self._history.incidents, key=lambda one: one.time)]
+        return [incident.to_dict() for incident in sorted(self._history.incidents, key=lambda incident: incident.time)]
 
     def _take(self, at: float, item: Event | StepTime) -> None:
         """Take an event or a commit whose turn it is."""

@@ -1,4 +1,9 @@
-"""Participants that are away for a while: killed, frozen, cut off, restarted, or without their device processes."""
+"""Participants that are away for a while: killed, frozen, cut off, restarted, or without their device processes.
+
+`IncidentLog` passes events to `Outages`, which keeps one open `Outage` for each absent participant. The first report of
+the absence opens it, and the participant's return ends it. It is *settled*, and shown in its final form, once its cost
+in time is known. A *scheduled* fault is one that the user has injected on purpose.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ SCHEDULED = {
     FaultKind.SLOW: "was slowed down",
 }
 MAX_TOLD = 5
-"""Outages that are told in a line each. More at once are one line."""
+"""The most outages that get a line each. More at once are merged into one line."""
 SETTLE_S = 5.0
 """An outage is told when the step under way is committed, and its delay known, or after this time."""
 DIED = "stopped unexpectedly"
@@ -43,7 +48,9 @@ class Outage(Incident):
     seen_by_mesh: bool = True
     """Whether the mesh has noticed the outage; False while only the driver misses the participant."""
     source: str = ""
+    """The clause that says where the state came from."""
     effect: str = ""
+    """The clause that says what the outage has cost."""
     has_restarted: bool = False
     """Whether the participant's new process runs, and lacks only the state."""
 
@@ -74,12 +81,12 @@ class Outages:
         self._unsettled: list[Outage] = []
         """The outages that have ended, while the step under way is not committed yet."""
         self._alive: dict[str, int] = {}
-        """Incarnation of a participant that has returned: reports of earlier deaths are late."""
+        """Participant -> the incarnation with which it has returned. Reports that an earlier one has died are stale."""
         self._restarted: set[str] = set()
         """The restarted participants, which meet everybody as if for the first time."""
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
-        """Take an event."""
+        """Open, update or end an outage according to an event that `reporter` has reported at the time `at`."""
         match event:
             case MemberDied() if self._history.is_stopping:
                 pass
@@ -87,7 +94,7 @@ class Outages:
                 if not self._open[name].needs_state and self._open[name].until is None:
                     self._end(at, name)
             case MemberDied(name=name) | MemberJoined(name=name) if reporter in self._open and reporter != name:
-                pass  # who is cut off misses all others
+                pass  # ignore a reporter that is cut off itself: it misses all others
             case FaultInjected(participant=name, fault=fault) if name and parse(fault).what is FaultKind.LIE:
                 lie = parse(fault).lie
                 does = f"does wrong work from now on: {lie}" if lie in WRONG_WORK else f"lies about its {lie}"
@@ -103,7 +110,7 @@ class Outages:
                 self._history.add(
                     Notice(at, Severity.WARNING, name, at, is_settled=True, change="lost", text=event.sentence)
                 )
-            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # that notice tells the rest
+            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # its own notice covers them
                 self._history.gone.update(gone)
                 for name in self._open.keys() & set(gone):
                     self._history.remove(self._open.pop(name))
@@ -146,7 +153,10 @@ class Outages:
         outage.until = None if kills else at + fault.seconds
 
     def _begin(self, at: float, name: str, cause: str) -> Outage:
-        """Return the outage of a participant; one that is not part of the run or leaves it has none to show."""
+        """Return a participant's open outage, or open one.
+
+        The new outage is not recorded if the run is over, or if the participant is joining, gone or behind a partition.
+        """
         if (known := self._open.get(name)) is not None:
             known.seen_by_mesh = True
             known.until = None
@@ -179,12 +189,12 @@ class Outages:
 
 def in_few_lines(incidents: list[Incident]) -> list[Incident]:
     """Replace outages that are told together by one notice if they are many: perhaps a switch has failed."""
-    told: list[Incident] = []
+    merged: list[Incident] = []
     for is_over in (False, True):
-        outages = [one for one in incidents if isinstance(one, Outage) and one.is_back is is_over]
+        outages = [incident for incident in incidents if isinstance(incident, Outage) and incident.is_back is is_over]
         if len(outages) > MAX_TOLD:
-            told += outages
+            merged += outages
             state = "were away and are back" if is_over else "are away"
-            text = f"{len(outages)} participants {state}: {names([one.participant for one in outages])}"
+            text = f"{len(outages)} participants {state}: {names([incident.participant for incident in outages])}"
             incidents = [*incidents, Notice(outages[0].began, Severity.WARNING, ended=outages[-1].ended, text=text)]
-    return [one for one in incidents if one not in told]
+    return [incident for incident in incidents if incident not in merged]

@@ -1,4 +1,8 @@
-"""Notices a validation loss that keeps rising."""
+"""Notices a validation loss that keeps rising.
+
+That is a sign of overfitting. `Telemetry` passes each commit to `RisingValidation`, and reports the event that it
+returns.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +11,14 @@ import math
 from actors.run_events.driver import ValidationRising
 
 RISES = 2
-"""Validations in a row with a higher loss than the one before."""
+"""A warning needs this many validations in a row with a higher loss than the one before."""
 MARGIN = 0.02
 """The margin above the lowest loss, as a share of it. Less would report the noise of a training run that has
 converged."""
 
 
 class RisingValidation:
-    """Pure. It reports once for each lowest loss."""
+    """Follows the validation loss, and warns at most once after each new lowest loss."""
 
     def __init__(self) -> None:
         self._latest = self._lowest = (-1, math.inf)
@@ -23,7 +27,7 @@ class RisingValidation:
         self._is_told = False
 
     def take(self, commit: int, loss: float | None) -> ValidationRising | None:
-        """Take the validation loss of a commit, if it has one."""
+        """Take the validation loss of a commit, if it has one. Return a warning if one is due."""
         if loss is None or not math.isfinite(loss):
             return None
         self._rises = self._rises + 1 if commit > self._latest[0] and loss > self._latest[1] else 0

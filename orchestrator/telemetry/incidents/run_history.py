@@ -1,4 +1,9 @@
-"""What the parts that follow incidents share."""
+"""The state that the parts of the incident log share.
+
+`Arrivals`, `Outages`, `Pauses` and `Notices` each turn some events into *incidents*, the sentences that the user reads.
+They all add them to one `RunHistory`, and learn from it who is joining or gone. `StepTimes` lets an incident say how
+much it has delayed the run.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class StepTime(NamedTuple):
     tokens: int
     seconds: float
     length: int = 1
-    """Steps of the round of local steps that it ends. Each has taken that long, and they count as one."""
+    """The steps of the round of local steps that this record ends. Each has taken `seconds`, and they are one entry."""
     dropped_tokens: int = 0
 
 
@@ -54,7 +59,10 @@ class StepTimes:
         return max(self._steps[-1][0][-1], self._under_way) if self._steps else self._under_way or None
 
     def note_under_way(self, step: int) -> None:
-        """Take a step, from 0, that has begun. The commit before it has the later time at which it was polled."""
+        """Note that a step, counted from 0, has begun.
+
+        Commits are timed when they are polled, so the commit before this step may be handled after the step's events.
+        """
         self._under_way = max(self._under_way, step)
 
     def add(self, record: CommitRecord | StepTime, at: float) -> None:
@@ -62,6 +70,7 @@ class StepTimes:
         if record.tokens:
             self._under_way = 0
             length = record.length if isinstance(record, StepTime) else 1
+            # The progress counts steps from 1, so these are the `length` steps up to record.step + 1.
             self._steps.append((range(record.step + 2 - length, record.step + 2), record.seconds, at))
 
     def delay(self, began: float, ended: float) -> str:
@@ -98,19 +107,22 @@ class RunHistory:
         self.gone: set[str] = set()
         """Participants that do not come back."""
         self.partitioned: set[str] = set()
-        """Participants that became silent together: this is one incident."""
+        """Participants that became silent together. The partition is one incident, so they get no outages of their own.
+        """
         self.rolled_back_at = 0.0
         self.work_dropped_at = 0.0
-        """When a flowing round was last committed without some of its work."""
+        """When a round was last committed without some of its planned tokens."""
         self.is_over = False
-        """The last step is committed, so everybody leaves."""
+        """Whether the last step is committed. Everybody then leaves, which is no incident."""
         self.is_stopping = False
-        """Those who have nothing to save end at once, without a word."""
+        """Whether the run is being stopped. Participants with nothing to save then end at once, without announcing it.
+        """
 
     def add(self, incident: Incident) -> None:
         """Add an incident that begins now."""
         incident.after_step = self.steps.committed
-        self.dropped += len(self.incidents) == MAX_INCIDENTS
+        if len(self.incidents) == MAX_INCIDENTS:
+            self.dropped += 1
         self.incidents.append(incident)
         self._untold.append(incident)
 
@@ -124,7 +136,9 @@ class RunHistory:
         """Return the incidents that a user should read now."""
         news = [incident for incident in self._untold if incident.is_news(now)]
         if news:
-            self._untold = deque((one for one in self._untold if not one.is_settled), maxlen=MAX_INCIDENTS)
+            self._untold = deque(
+                (incident for incident in self._untold if not incident.is_settled), maxlen=MAX_INCIDENTS
+            )
         return news
 
     def remove(self, incident: Incident) -> None:

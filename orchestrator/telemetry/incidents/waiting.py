@@ -1,4 +1,9 @@
-"""Says for whom a run waits."""
+"""Says for whom a run waits.
+
+A run cannot go on while a stage has no participant, or while too few voters are present for a quorum. A club of labs
+may also wait for a disk with its checkpoint, or for the trustees who can decrypt it. The displays and the report call
+`waiting_for` with each status, and show its sentence.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ _OVER = (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED)
 
 
 def _needs(status: MeshStatus) -> list[tuple[str, str]]:
-    """Return who is needed, and what for. The first is empty for a stage that nobody is known to hold."""
+    """Return pairs of who is needed and what for. The name is empty for a stage that nobody is known to hold."""
     if status.phase == RunPhase.STARTING and status.away:  # the first decision needs all first members
         return [(name, f"stage {stage}") for name, stage in sorted(status.away.items())]
     if status.awaited is not None:
@@ -24,11 +29,13 @@ def _needs(status: MeshStatus) -> list[tuple[str, str]]:
     for stage in empty_stages(status):
         holders = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
         needs.append((" or ".join(holders), f"stage {stage}"))
-        named.update(holders if len(holders) == 1 else ())
+        if len(holders) == 1:  # this one has to return anyway, so it is not named again for its vote
+            named.update(holders)
     lost = sorted(vote.name for vote in status.votes if vote.lost and vote.name in status.away.keys() - named)
     lacking = status.quorum - (len(status.votes) - len(lost))
     if lost and lacking > 0:
-        needs.append((f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)}", "for a majority"))
+        how_many = f"{lacking} of " if lacking < len(lost) else ""
+        needs.append((f"{how_many}{names(lost)}", "for a majority"))
     return needs
 
 
@@ -52,7 +59,7 @@ def _way_out(status: MeshStatus) -> str:
         command = f"tessera set {status.run_id} checkpoint.resume_commit={commit}"
         return f"; to give up the steps after {commit:,} instead, the trustees run `{command}`"
     if absent:
-        lab = re.sub(r"-[0-9]+$", "", absent[0])  # a further box has a number after its lab's name
+        lab = re.sub(r"-[0-9]+$", "", absent[0])  # a further node has a number after its lab's name
         return f"; if {lab} is gone for good, a trustee proposes `tessera trustee remove {lab}`"
     return ""
 
@@ -73,6 +80,6 @@ def waiting_for(status: MeshStatus) -> str:
 
 
 def awaited_members(status: MeshStatus) -> str:
-    """Return what `waiting_for` does if somebody is absent, and else an empty text."""
+    """Return the sentence of `waiting_for` if the run waits for somebody who is absent, and else an empty text."""
     text = waiting_for(status)
     return text if text.startswith("waiting for") else ""

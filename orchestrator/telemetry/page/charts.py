@@ -1,4 +1,9 @@
-"""Charts over steps: lines with points, and stacked bars. Steps count from 1, as in the terminal."""
+"""Charts over steps: lines with points, and stacked bars. Steps count from 1, as in the terminal.
+
+`html` calls `line_chart` and `stacked_bars`. They compute the SVG coordinates that `templates/chart.html` draws.
+`across` and `up` are the scales of the x and y axes, and `write` formats a value. A long run's series are *thinned*: of
+each interval of `every` steps, the report keeps only the first point and the peaks.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ MAX_BARS = 120
 MAX_MARKS = 100
 MANY_DOTS = 40
 MAX_DOTS = 100
-"""More would hide the other lines, so only some points get a dot."""
+"""A series with more points gets only about MANY_DOTS dots, since all of them would hide the other lines."""
 MARKS = {
     "left": "participant left",
     "joined": "participant joined",
@@ -78,7 +83,7 @@ def whole_ticks(low: int, high: int, wanted: int = 6) -> list[int]:
 
 
 def padded(low: float, high: float, *, zero: bool) -> tuple[float, float]:
-    """A range that shows the values with air around them; from zero where lengths are compared."""
+    """Return an axis range with a margin around the values. With `zero` it begins at 0, for comparing lengths."""
     if zero:
         return 0.0, high * 1.08 if high > 0 else 1.0
     margin = (high - low) * 0.06 or max(abs(high) * 0.05, 1e-6)
@@ -163,7 +168,7 @@ def line_chart(
 
 def change_marks(changes: Iterable[ShownChange]) -> list[Mark]:
     """Return the marks of the owner's changes and of rollbacks after spikes."""
-    return [Mark(one.step, "steered" if one.settings else "spiked", one.sentence) for one in changes]
+    return [Mark(change.step, "steered" if change.settings else "spiked", change.sentence) for change in changes]
 
 
 def mark_legend(marks: Sequence[Mark]) -> list[tuple[str, str]]:
@@ -229,12 +234,13 @@ def _curve(series: Series, across: Scale, up: Scale) -> _Curve:
         lines = [(_points(places), f"{series.css} thin" if series.dots else series.css)]
     dots = []
     if series.dots or len(places) == 1:
+        # Count back from the newest point, so that it always has a dot.
         dots = places[:: -math.ceil(len(places) / MANY_DOTS)][::-1] if len(places) > MAX_DOTS else places
     return _Curve(series.css, lines, dots, radius=3.2 if len(dots) <= MANY_DOTS else 2.0)
 
 
 def samples(steps: Sequence[int], every: int) -> list[int]:
-    """Return the places of the first step in each interval of `every` steps, and of the last step."""
+    """Return the indices of the first step in each interval of `every` steps, and of the last step."""
     last = len(steps) - 1
     return [i for i, step in enumerate(steps) if i in (0, last) or step // every != steps[i - 1] // every]
 
@@ -255,6 +261,7 @@ def _smooth(places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
 
 
 def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str], unit: str) -> list[_Band]:
+    """Return the columns with tooltips: about MAX_BANDS evenly spaced steps, and all that have several values."""
     lines: dict[int, list[str]] = {}
     for s in series:
         for x, y in s.points:
@@ -275,7 +282,8 @@ def stacked_bars(
     write: Callable[[float], str],
     every: int = 1,
 ) -> Markup:
-    """One bar a step, made of (name, css class, one value a step); many steps share a bar, which shows their mean.
+    """Draw one bar for each step. Each layer is (name, css class, one value a step). In a long run, several steps share
+    a bar, which shows their mean.
 
     Of a thinned series, each step stands for its interval of `every` steps.
     """
@@ -292,7 +300,8 @@ def stacked_bars(
         last = min(math.ceil(steps[part[-1]] / every) * every, max(steps))
         left = across(first - 0.5)
         right = across(last + 0.5)
-        head = f"step {first}" if first == last else f"steps {first}–{last}, {'mean' if every == 1 else 'sample'}"
+        statistic = "mean" if every == 1 else "sample"
+        head = f"step {first}" if first == last else f"steps {first}–{last}, {statistic}"
         rows = [(name, css, means[k][n]) for k, (name, css, _) in enumerate(layers)]
         bars.append(_bar(rows, left, right, up, head, write))
     return _chart(label, across, up, write, bars=bars)

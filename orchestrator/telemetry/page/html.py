@@ -1,4 +1,8 @@
-"""`report.html`: the report as one self-contained page. This module computes what `templates/report.html` shows."""
+"""`report.html`: the report as one self-contained page. This module computes what `templates/report.html` shows.
+
+`Report.write` and the live page call `render_page` with the content of report.json. Each helper below builds one
+section of the page from that content. Steps count from 0 in report.json, and from 1 on the page.
+"""
 
 from __future__ import annotations
 
@@ -178,7 +182,7 @@ def _expert_loads(layers: Mapping[str, Sequence[tuple[int, float]]], every: int)
     )
     hint = "The tokens of a layer's busiest expert over the mean. 1 is an even load."
     return [
-        _Section("Load of the experts", hint, [(one.name, one.css) for one in series], over_steps),
+        _Section("Load of the experts", hint, [(curve.name, curve.css) for curve in series], over_steps),
         _Section("Load by layer", "The same for each layer, in the newest step.", [], over_layers),
     ]
 
@@ -223,6 +227,7 @@ def _coverage(report: Mapping[str, Any]) -> list[str]:
 
 
 def _every(report: Mapping[str, Any]) -> int:
+    """Return the width of the intervals to which a long run's steps are thinned; 1 if the report has all."""
     return int(report["series"]["steps_every"])
 
 
@@ -233,7 +238,10 @@ def _every_with_history(report: Mapping[str, Any]) -> int:
 
 
 def _header(report: Mapping[str, Any]) -> dict[str, str]:
-    """A run that is killed cannot say so, so the state of one that has not ended always has its time."""
+    """Return the texts of the header.
+
+    A killed run cannot update its report, so the state of a run that has not ended says when it was written.
+    """
     outcome = report["totals"]["outcome"]
     written = _date(report["written"] or time_range(report)[1])
     subtitle = f"started {_date(report['started'])}, {'ended' if outcome else 'report written'} {written}"
@@ -265,7 +273,7 @@ def _mesh(report: Mapping[str, Any]) -> _Section:
     absences = absences_under(report["config"])
     members = [{**member, "state": absences.look_of(member["state"])[0]} for member in current]
     picture = mesh_picture(members, speed, mean)
-    devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
+    devices = Counter(member["devices"] for member in report["participants"] if member.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))
     return _Section("The mesh", hint and f"Participants: {hint}.", entries, picture)
 
@@ -276,7 +284,7 @@ def _marks(report: Mapping[str, Any]) -> list[Mark]:
         for incident in report["incidents"]
         if incident.get("change") and incident["after_step"] is not None
     ]
-    return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**one) for one in report["changes"])]
+    return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**change) for change in report["changes"])]
 
 
 def _loss(report: Mapping[str, Any]) -> _Section:
@@ -289,9 +297,9 @@ def _loss(report: Mapping[str, Any]) -> _Section:
         Series("validation", "held", held_out, dots=True),
     ]
     write = "{:.3g}".format
-    precise = [s for s in series if s.points]
+    with_points = [s for s in series if s.points]
     marks = _marks(report)
-    chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), marks=marks)
+    chart = line_chart(with_points, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), marks=marks)
     legend = [("training", "loss"), ("validation, held-out text", "held"), *mark_legend(marks)]
     return _Section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, chart)
 
@@ -304,7 +312,7 @@ def _preference(report: Mapping[str, Any], name: str) -> _Section:
         Series("training", "loss", training, every=_every(report)),
         Series("validation", "held", held_out, dots=True),
     )
-    chart = line_chart([one for one in series if one.points], f"{name.capitalize()} over steps", form.format)
+    chart = line_chart([curve for curve in series if curve.points], f"{name.capitalize()} over steps", form.format)
     legend = [("training", "loss"), ("validation, held-out pairs", "held")]
     return _Section(name.capitalize(), hint, legend, chart)
 
@@ -324,13 +332,14 @@ def _throughput(report: Mapping[str, Any]) -> _Section:
 
 
 def _bytes(report: Mapping[str, Any]) -> _Section:
-    steps = [report["steps"][i] for i in samples([one["step"] for one in report["steps"]], _every(report))]
+    steps = [report["steps"][i] for i in samples([step["step"] for step in report["steps"]], _every(report))]
     stack = [(name, css, [step[f"{name}_bytes"] for step in steps]) for name, css in PURPOSES]
     chart = stacked_bars([step["step"] + 1 for step in steps], stack, "Bytes per step by purpose", size, _every(report))
     return _Section("Bytes per step", "", PURPOSES, chart)
 
 
 def _counted(report: Mapping[str, Any]) -> list[_Tally]:
+    """Return a bar for each participant, with the number of microbatches that it has counted."""
     sums = {member["name"]: 0 for member in report["participants"]} | microbatches(report)
     stage = {member["name"]: member["stage"] for member in report["participants"]}
     most = max(sums.values(), default=0) or 1
@@ -344,7 +353,7 @@ def _counted(report: Mapping[str, Any]) -> list[_Tally]:
 def _time(report: Mapping[str, Any]) -> _Section:
     bottleneck = report["bottleneck"]
     hint = f"{bottleneck['sentence']}." if bottleneck is not None else ""
-    are_recent = ["recent" in one["profile"] for one in report["participants"] if one["profile"]]
+    are_recent = ["recent" in member["profile"] for member in report["participants"] if member["profile"]]
     if any(are_recent):
         hint += " The bars show the steps since the participants last changed."
         if not all(are_recent):

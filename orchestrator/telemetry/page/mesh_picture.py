@@ -1,4 +1,8 @@
-"""A picture of the mesh: stages as columns, participants as boxes, traffic as lines between them."""
+"""A picture of the mesh: stages as columns, participants as boxes, traffic as lines between them.
+
+`html` calls `mesh_picture`, which computes the SVG coordinates that `templates/mesh.html` draws. Stages that do not fit
+side by side wrap into further rows, called *bands*. A *node* here is the box of one participant.
+"""
 
 from __future__ import annotations
 
@@ -89,12 +93,14 @@ def mesh_picture(
 
 
 def of_newest_layout(participants: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Leave out the participants of report.json whose stages the run no longer has, since it was cut anew."""
-    by_age = sorted(participants, key=lambda one: (one.get("state") == "active", one.get("first_seen", 0.0)))
-    newest = {one["stage"]: one for one in by_age}
-    last_stage = min((stage for stage, one in newest.items() if one["head"]), default=math.inf)
-    cut = {(stage, one["first_layer"], one["last_layer"]) for stage, one in newest.items() if stage <= last_stage}
-    return [one for one in participants if (one["stage"], one["first_layer"], one["last_layer"]) in cut]
+    """Leave out the participants of report.json whose stages the run no longer has, after a change of layout."""
+    by_age = sorted(participants, key=lambda member: (member.get("state") == "active", member.get("first_seen", 0.0)))
+    newest = {member["stage"]: member for member in by_age}
+    last_stage = min((stage for stage, member in newest.items() if member["head"]), default=math.inf)
+    cut = {
+        (stage, member["first_layer"], member["last_layer"]) for stage, member in newest.items() if stage <= last_stage
+    }
+    return [member for member in participants if (member["stage"], member["first_layer"], member["last_layer"]) in cut]
 
 
 def _rows(stages: Stages) -> list[Sequence[int]]:
@@ -111,30 +117,31 @@ def _rows(stages: Stages) -> list[Sequence[int]]:
 
 
 def _band(row: Sequence[int], stages: Stages, speed: Mapping[str, float], boundaries: Mapping[int, float]) -> _Band:
+    """Lay out one row of stages from left to right, with the boundary that leads into each."""
     most = max(len(stages[stage]) for stage in row)
     height = HEAD + min(ROWS, most) * (NODE_H + GAP_Y) - GAP_Y + 8
     middle = HEAD + (height - 8 - HEAD) / 2
     x = MARGIN
     parts = []
     links = []
-    before: list[tuple[float, float]] = []
+    previous_ends: list[tuple[float, float]] = []
     for stage in row:
-        if before or stage > min(stages):
+        if previous_ends or stage > min(stages):
             x += BETWEEN
         places = _places(len(stages[stage]), x, middle)
         linked = _linked(stages[stage], places)
-        if before or stage > min(stages):
+        if previous_ends or stage > min(stages):
             outer = [place for place in linked if place[0] == x]
-            pill = (x - BETWEEN / 2, middle)
-            links.append(_boundary(before, outer, pill, stage - 1, boundaries.get(stage - 1)))
+            label_centre = (x - BETWEEN / 2, middle)
+            links.append(_boundary(previous_ends, outer, label_centre, stage - 1, boundaries.get(stage - 1)))
         right = max(place[0] for place in places)
-        before = [(px + NODE_W, py) for px, py in linked if px == right]
+        previous_ends = [(px + NODE_W, py) for px, py in linked if px == right]
         parts.append(_stage(stage, stages[stage], places, speed))
         x = right + NODE_W
     exits = []
     if row[-1] < max(stages):
         x += 40
-        exits = [_curve((px, py + NODE_H / 2), (x, middle)) for px, py in before]
+        exits = [_curve((px, py + NODE_H / 2), (x, middle)) for px, py in previous_ends]
     return _Band(parts, links, exits, x + MARGIN, height)
 
 
@@ -147,7 +154,7 @@ def _places(number: int, x: float, middle: float) -> list[tuple[float, float]]:
 
 
 def _linked(members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
-    """Return the places of those who exchange tensors. Nothing leads to one that is lost."""
+    """Return the places of the members that get lines: all but the lost ones."""
     return [place for member, place in zip(members, places, strict=True) if member.get("state") != "dead"]
 
 

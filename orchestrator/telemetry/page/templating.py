@@ -82,7 +82,10 @@ def _shorten_floats(value: object) -> object:
 
 
 def _escape_text(value: object) -> object:
-    """Autoescape alone would let control characters and lone surrogates through, which no HTML file may hold."""
+    """Escape a text for HTML, and replace control characters and lone surrogates.
+
+    Autoescape alone would let those through, and no HTML file may hold them.
+    """
     if not isinstance(value, str) or isinstance(value, Markup):
         return value
     printable = _NOT_IN_HTML.sub("\ufffd", value).encode("utf-8", "replace").decode("utf-8")

@@ -1,4 +1,8 @@
-"""The key figures at the top of the page."""
+"""The key figures at the top of the page.
+
+A *tile* is a box with one figure. Each function below makes one tile from the content of report.json, or returns None
+if it does not apply to this run. `tile_rows` lists them by priority, and drops those that do not fit.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +121,8 @@ def _checkpoint(report: Mapping[str, Any]) -> Tile | None:
         is_expected = progress["total_steps"] and report["config"].get("checkpoint", {}).get("url")
         return Tile("Last checkpoint", "none", "", "that this machine knows of") if is_expected else None
     later = progress["steps"] - commit
-    more = f"{later:,} step{'s' * (later != 1)} ago" if later > 0 else ""
+    plural = "" if later == 1 else "s"
+    more = f"{later:,} step{plural} ago" if later > 0 else ""
     return Tile("Last checkpoint" if trains(report) else "Checkpoint", f"step {commit:,}", "", more)
 
 
@@ -196,6 +201,7 @@ def _participants(report: Mapping[str, Any]) -> Tile | None:
 
 
 def _share(report: Mapping[str, Any]) -> Tile | None:
+    """Return the largest share of the model that one stage has, or that one group of participants has ever held."""
     largest = report["max_model_share"]
     if largest is None:
         return None

@@ -1,4 +1,9 @@
-"""Pictures of the participants' time: their states during the run, one step, and what each spent its time on."""
+"""Pictures of the participants' time: their states during the run, one step, and what each spent its time on.
+
+`html` shows three pictures from report.json: `timeline`, `step_timeline` and `time_bars`. Each has a *lane*, a
+horizontal row, for every participant. Within a step, time is cut into *slices*, and a string has one character for the
+state of the devices or links in each.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +127,11 @@ def _segment(name: str, segment: Mapping[str, Any], span: tuple[float, float]) -
 
 def _marks(incidents: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[_Mark]:
     if len(incidents) > MAX_LANE_MARKS:
-        places = {(tone(one), _percent(_time_of(one), span) * MAX_LANE_MARKS // 100): one for one in incidents}
+        # Divide the lane into MAX_LANE_MARKS cells, and keep the last incident of each tone in each cell.
+        places = {
+            (tone(incident), _percent(_time_of(incident), span) * MAX_LANE_MARKS // 100): incident
+            for incident in incidents
+        }
         incidents = list(places.values())
     return [_mark(incident, span) for incident in incidents]
 
@@ -208,9 +217,9 @@ def _share(slices: str, states: str) -> str:
 
 def time_bars(participants: Sequence[Mapping[str, Any]]) -> Markup:
     """Draw participants (entries of report.json), ordered by stage, that have a profile."""
-    measured = [one for one in participants if one["profile"] is not None]
-    has_changed = any("recent" in one["profile"] for one in measured)
-    rows = [_row(one, is_earlier=has_changed and "recent" not in one["profile"]) for one in measured]
+    measured = [member for member in participants if member["profile"] is not None]
+    has_changed = any("recent" in member["profile"] for member in measured)
+    rows = [_row(member, is_earlier=has_changed and "recent" not in member["profile"]) for member in measured]
     return render("time_bars.html", rows=rows)
 
 

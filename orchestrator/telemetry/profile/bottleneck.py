@@ -1,4 +1,10 @@
-"""Names what limits the speed of a run: the shards of a stage, a line, too few processors, or waiting."""
+"""Names what limits the speed of a run: the shards of a stage, a line, too few processors, or waiting.
+
+Each participant measures how long its shards compute and its network carries tensors. `find_bottleneck` turns these
+profiles into *loads*, the share of the time that something is busy. The highest load is the bottleneck, unless a lack
+of CPUs explains it. If no load is high, the run is limited by waiting: for averaging and votes, or for microbatches. A
+*line* is one direction of a participant's network connection: its uplink or its downlink.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +19,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from sharding.codecs.formats import MAX_PRETRAINED_RATIO, codec_method
 
 MIN_LOAD = 0.6
-"""What is in use for less of the time does not limit the run. A higher value calls a stage that waits for the pipeline
+"""The lowest load that counts as a bottleneck. A higher value calls a stage that waits for the pipeline
 to fill no bottleneck; a lower one blames a stage or a line although the run waits most of the time."""
 CLEAR = 0.8
 """If the sums for both ends of a link differ by less than this factor, they do not show which end is slow."""
@@ -75,32 +81,36 @@ def find_bottleneck(
     """Return what limits a run; None if nothing was measured.
 
     Args:
-        profiles: of each participant, over the same steps.
-        stages: that each participant serves.
+        profiles: participant -> its measured times, over the same steps.
+        stages: participant -> its stage.
         codec: the section of the run config, for advice.
         averaging: share of the averaging in the bytes between participants.
         processor_waits: participant whose machine is short of processors -> share of the time that it waits for one.
         layers: stage -> number of its layers, for advice.
         since: the first of those steps, from 1, if the sentence should name it.
     """
-    workers = {name: one for name, one in profiles.items() if one.flops > 0 and one.seconds > 0 and name in stages}
+    workers = {
+        name: profile
+        for name, profile in profiles.items()
+        if profile.flops > 0 and profile.seconds > 0 and name in stages
+    }
     if not workers:
         return None
-    most = max((*_shards(workers, stages), *_lines(workers)), key=lambda use: use.share)
+    busiest = max((*_shards(workers, stages), *_lines(workers)), key=lambda use: use.share)
     waits = {name: share for name, share in (processor_waits or {}).items() if name in workers}
-    if _is_for_lack_of_processors(most, waits):
+    if _is_for_lack_of_processors(busiest, waits):
         return _processors(waits)
     period = "of the time" if since is None else f"of the time since step {since:,}"
-    if most.share < MIN_LOAD:
-        return _waiting(workers, most.share, period)
-    stage = stages[most.participants[0]]
-    if most.limit is Limit.SHARDS:
-        can_give = len(set(stages.values())) > 1 and (layers or {}).get(stage, 2) > 1
-        advice = f"; another replica of stage {stage}{', or fewer layers there,' if can_give else ''} would help"
+    if busiest.share < MIN_LOAD:
+        return _waiting(workers, busiest.share, period)
+    stage = stages[busiest.participants[0]]
+    if busiest.limit is Limit.SHARDS:
+        can_shed_layers = len(set(stages.values())) > 1 and (layers or {}).get(stage, 2) > 1
+        advice = f"; another replica of stage {stage}{', or fewer layers there,' if can_shed_layers else ''} would help"
     else:
         advice = _fewer_bytes(codec or {}, averaging, sends_gradients=stage == max(stages.values()))
-    sentence = f"Bottleneck: {_named(most, stages)}, busy {_percent(most.share)} {period}{advice}"
-    return Bottleneck(most.limit, most.participants, stage, most.share, sentence)
+    sentence = f"Bottleneck: {_named(busiest, stages)}, busy {_percent(busiest.share)} {period}{advice}"
+    return Bottleneck(busiest.limit, busiest.participants, stage, busiest.share, sentence)
 
 
 def _shards(workers: Mapping[str, StepProfile], stages: Mapping[str, int]) -> Iterator[_Use]:
@@ -115,9 +125,9 @@ def _shards(workers: Mapping[str, StepProfile], stages: Mapping[str, int]) -> It
 
 def _lines(workers: Mapping[str, StepProfile]) -> Iterator[_Use]:
     """Yield the load of each participant's uplink and downlink."""
-    for name, one in workers.items():
-        yield _Use(Limit.UPLINK, (name,), min(1.0, one.uplink / one.seconds))
-        yield _Use(Limit.DOWNLINK, (name,), min(1.0, one.downlink / one.seconds))
+    for name, profile in workers.items():
+        yield _Use(Limit.UPLINK, (name,), min(1.0, profile.uplink / profile.seconds))
+        yield _Use(Limit.DOWNLINK, (name,), min(1.0, profile.downlink / profile.seconds))
     yield from _measured_lines(workers)
 
 
@@ -130,10 +140,10 @@ def _measured_lines(workers: Mapping[str, StepProfile]) -> Iterator[_Use]:
     up: dict[str, float] = defaultdict(float)
     down: dict[str, float] = defaultdict(float)
     pairs: dict[str, tuple[float, str]] = {}
-    for receiver, one in workers.items():
-        for sender, seconds in one.arriving.items():
-            if not one.downlink and sender in workers and not workers[sender].uplink:
-                share = seconds / one.seconds
+    for receiver, profile in workers.items():
+        for sender, seconds in profile.arriving.items():
+            if not profile.downlink and sender in workers and not workers[sender].uplink:
+                share = seconds / profile.seconds
                 up[sender] += share
                 down[receiver] += share
                 pairs[sender] = max(pairs.get(sender, (0.0, "")), (share, receiver))
@@ -179,23 +189,24 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
         return "" if is_highest else "; a higher codec.ratio would send fewer bytes"
     if not method.has_code_types:
         return ""
-    if codec.get("pretrained"):  # int4 would harm it
+    if codec.get("pretrained"):  # int4 would harm a pretrained model
         return "; codec.name=transform would send fewer bytes"
     setting, tensors = ("backward", "gradients") if sends_gradients else ("forward", "activations")
     return f"; codec.{setting}=int4 would halve the bytes of {tensors}" if codec.get(setting) == "int8" else ""
 
 
-def _is_for_lack_of_processors(most: _Use, waits: Mapping[str, float]) -> bool:
+def _is_for_lack_of_processors(busiest: _Use, waits: Mapping[str, float]) -> bool:
     """Whether waiting for a processor explains the highest load. Shards and lines count as busy while they wait."""
-    if most.share < MIN_LOAD:
+    if busiest.share < MIN_LOAD:
         return bool(waits)
-    theirs = max(waits.get(name, 0.0) for name in most.participants)
-    return theirs > 0 if most.limit is Limit.SHARDS else theirs >= MIN_LOAD
+    longest_wait = max(waits.get(name, 0.0) for name in busiest.participants)
+    return longest_wait > 0 if busiest.limit is Limit.SHARDS else longest_wait >= MIN_LOAD
 
 
 def _processors(waits: Mapping[str, float]) -> Bottleneck:
     names = tuple(sorted(waits, key=lambda name: (-waits[name], name)))
-    others = f" ({len(names) - 1} more {'wait' if len(names) > 2 else 'waits'}, too)" if len(names) > 1 else ""
+    verb = "wait" if len(names) > 2 else "waits"
+    others = f" ({len(names) - 1} more {verb}, too)" if len(names) > 1 else ""
     sentence = f"Bottleneck: the machine of {names[0]} is short of processors. It waits for a processor "
     sentence += f"{_percent(waits[names[0]])} of the time{others}; fewer programs or participants there would help"
     return Bottleneck(Limit.PROCESSORS, names, None, waits[names[0]], sentence)
@@ -203,9 +214,9 @@ def _processors(waits: Mapping[str, float]) -> Bottleneck:
 
 def _waiting(workers: Mapping[str, StepProfile], highest: float, period: str) -> Bottleneck:
     """Return what the shards wait for, as nothing is busy. `highest` is the load of the busiest stage or line."""
-    seconds = sum(one.seconds for one in workers.values())
-    peers, idle = (sum(getattr(one, what) for one in workers.values()) / seconds for what in ("peers", "idle"))
-    busiest = max(highest, *(one.busy / one.seconds for one in workers.values()))
+    seconds = sum(profile.seconds for profile in workers.values())
+    peers, idle = (sum(getattr(profile, what) for profile in workers.values()) / seconds for what in ("peers", "idle"))
+    busiest = max(highest, *(profile.busy / profile.seconds for profile in workers.values()))
     if busiest < MIN_LOAD:
         nothing = f"No shard and no link is busy for more than {_at_most(busiest)} {period}"
     else:

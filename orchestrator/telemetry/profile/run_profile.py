@@ -1,4 +1,9 @@
-"""Adds up what the participants of a run spend their time on."""
+"""Adds up what the participants of a run spend their time on.
+
+Each commit record has a *profile* for every participant: its seconds of computing and of waiting. The report and the
+progress display each add these up in a `RunProfile`, and ask it for the bottleneck. `status_bottleneck` does the same
+for `tessera status`, from the newest steps only.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +22,14 @@ from sharding.extensions import Hook
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
 MAX_SENDERS = 64
-"""The number of a participant's sums by sender that stay, the largest ones: in a long run, senders come and go."""
+"""How many senders stay in a participant's sums, those with the largest times: in a long run, senders come and go."""
 MIN_SHORTAGE = 0.3
 """A machine that was short of processors for less of the run does not limit it."""
 
 _ROUND_BOTTLENECKS: Hook[Callable[[MeshStatus], Bottleneck | None]] = Hook(
     "orchestrator", "round_bottleneck", "round_bottleneck"
 )
-"""An extension whose rounds measure their links knows better what has bounded the newest one."""
+"""Lets an extension name the bottleneck of the newest round, which it knows better if its rounds measure links."""
 
 
 @dataclass
@@ -71,12 +76,12 @@ class RunProfile:
 
     def set_participants(self, participants: Iterable[ParticipantStatus]) -> None:
         """Take the layers of the stages, and who is lost. Commit records have neither."""
-        for one in participants:
-            self._layers |= layers_by_stage([one])
-            if one.state == "dead":  # one that leaves hands its work over first, or goes because the run has ended
-                self._lost.add(one.name)
+        for member in participants:
+            self._layers |= layers_by_stage([member])
+            if member.state == "dead":  # one that leaves hands its work over first, or goes because the run has ended
+                self._lost.add(member.name)
             else:
-                self._lost.discard(one.name)
+                self._lost.discard(member.name)
 
     def add(self, record: CommitRecord) -> None:
         """Add a committed step."""
@@ -97,6 +102,7 @@ class RunProfile:
         _add_to(self.participants, record.profiles)
 
     def _follow_participants(self, decision: tuple[int, int], stages: Mapping[str, int]) -> None:
+        """Begin a new period when the participants change, and again one step later to leave the change's wait out."""
         first_step = decision[1] + 1
         if not self._period.stages:
             self._period.stages = stages
@@ -128,13 +134,14 @@ def _add_to(sums: dict[str, StepProfile], profiles: Mapping[str, StepProfile]) -
     for name, profile in profiles.items():
         total = add_profiles([sums.get(name) or StepProfile(), profile])
         if len(total.arriving) > 2 * MAX_SENDERS:
-            largest = nlargest(MAX_SENDERS, total.arriving.items(), key=lambda one: one[1])
+            largest = nlargest(MAX_SENDERS, total.arriving.items(), key=lambda item: item[1])
             total = replace(total, arriving=dict(largest))
         sums[name] = total
 
 
 def present_stages(stages: Mapping[str, int], absent: Collection[str]) -> dict[str, int]:
-    """Return the stages of those who can be a bottleneck. While a whole stage is gone, nobody can."""
+    """Return participant -> stage without the absent ones. Empty while a whole stage is gone: nobody is the bottleneck
+    then."""
     present = {name: stage for name, stage in stages.items() if name not in absent}
     return present if set(present.values()) == set(stages.values()) else {}
 
@@ -144,27 +151,27 @@ def status_bottleneck(status: MeshStatus) -> Bottleneck | None:
     latest = status.latest
     averaging = latest.averaging_bytes if latest is not None else 0
     boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    absent = {one.name for one in status.participants if one.state in ABSENT}
-    found = find_bottleneck(
+    absent = {member.name for member in status.participants if member.state in ABSENT}
+    bottleneck = find_bottleneck(
         status.profiles,
-        present_stages({one.name: one.stage for one in status.participants if one.stage >= 0}, absent),
+        present_stages({member.name: member.stage for member in status.participants if member.stage >= 0}, absent),
         asdict(status.codec) if status.codec is not None else None,
         averaging / max(1, averaging + boundaries),
         status.processor_waits,
         layers_by_stage(status.participants),
     )
-    if found is not None and found.limit is Limit.PROCESSORS:
-        return found
+    if bottleneck is not None and bottleneck.limit is Limit.PROCESSORS:
+        return bottleneck
     for round_bottleneck in _ROUND_BOTTLENECKS.all():
         of_round = round_bottleneck(status)
         if of_round is not None and absent.isdisjoint(of_round.participants):
             return of_round
-    return found
+    return bottleneck
 
 
 def layers_by_stage(participants: Iterable[ParticipantStatus]) -> dict[int, int]:
     """Return how many layers each stage has."""
-    return {one.stage: one.last_layer - one.first_layer for one in participants}
+    return {member.stage: member.last_layer - member.first_layer for member in participants}
 
 
 def time_shares(profile: StepProfile) -> dict[str, float]:
@@ -178,7 +185,9 @@ def newest_timeline(records: Sequence[CommitRecord]) -> dict[str, Any] | None:
     for record in reversed(records):
         lanes = [
             {"name": name, "stage": record.stages.get(name, 0), **asdict(profile.timeline)}
-            for name, profile in sorted(record.profiles.items(), key=lambda one: (record.stages.get(one[0], 0), one[0]))
+            for name, profile in sorted(
+                record.profiles.items(), key=lambda item: (record.stages.get(item[0], 0), item[0])
+            )
             if profile.timeline is not None
         ]
         if lanes and record.tokens:

@@ -1,4 +1,8 @@
-"""Numbers the eras of a training that has gone on as another run, so that one report can have the steps of both."""
+"""Numbers the eras of a training that has gone on as another run, so that one report can have the steps of both.
+
+An *era* counts the rollbacks of one run, from 0. A training may go on as a new run, after a restart or with another
+*cut* of the model into stages. The new run's eras begin at 0 again, so the report adds an offset to them.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,10 @@ _CONTINUES_CUT: Hook[Callable[[Mapping[str, Any]], bool]] = Hook("orchestrator",
 
 
 def first_era(settings: Mapping[str, Any]) -> int:
-    """Return what a report adds to the eras of a run with these settings, by section.
+    """Return the offset of the eras of a run, given its settings by section.
 
-    So its steps replace those that an earlier cut has given up, as after a rollback. It is 0 for all other runs.
+    With the offset, the run's steps replace those that an earlier cut has given up, as after a rollback. It is 0 for
+    all other runs.
     """
     checkpoint = settings.get("checkpoint", {})
     is_continued = checkpoint.get("is_restart") or any(continues(settings) for continues in _CONTINUES_CUT.all())

@@ -1,4 +1,9 @@
-"""With whom and how a run has begun. It is the first line of the run's ledger, and the root of trust for the rest."""
+"""Records with whom and how a run has begun.
+
+The *genesis* has the owner's certificate, the first participants with the owner's signature, and the agreed settings.
+It is the first line of the run's ledger. Every later decision is signed by members that lead back to this list, so the
+genesis is the root of trust. Its `RunIdentity` also tells apart two runs that have the same id.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ class Genesis:
     authority: str
     """Certificate of the run's owner, PEM."""
     signature: str
-    """The owner's, of `founding_text`, in hex."""
+    """The owner's signature of `founding_text`, in hex."""
     settings: Mapping[str, Any]
     """What all participants have agreed on. Their votes name its hash."""
 
@@ -48,8 +53,10 @@ class Genesis:
 
     @property
     def all_settings(self) -> dict[str, dict[str, Any]]:
-        """The settings with the meaning of those that an earlier release has left out."""
-        return completed_sections({name: one for name, one in self.settings.items() if isinstance(one, Mapping)})
+        """The settings, completed with the values that an earlier release meant by leaving some out."""
+        return completed_sections(
+            {name: section for name, section in self.settings.items() if isinstance(section, Mapping)}
+        )
 
     @property
     def config_hash(self) -> str:

@@ -1,4 +1,9 @@
-"""The records of a run in its report folder. The core keeps the genesis, and an extension also the signed decisions."""
+"""The records of a run in its report folder. The core keeps the genesis, and an extension also the signed decisions.
+
+The *genesis* says who has begun the run, and with which settings. `RunRecords` stores only that. The ledger's extension
+subclasses it to keep every signed decision too, which is why most methods here do nothing. The recorder gets the right
+class from `records_class`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ class RunRecords:
     """Keeps only the genesis, which a driver needs to attach. Its methods raise OSError.
 
     Args:
-        folder: of the report.
+        folder: the report's folder.
         resume: continue what is there.
     """
 
@@ -54,7 +59,7 @@ class RunRecords:
     @staticmethod
     def decisions_in(folder: Path) -> Iterable[ProvenDecision]:
         """Return the decisions of the newest run of a report folder, by slot. Raises ValueError."""
-        if (folder / LEDGER).is_file():  # to pass over them would replay another run than the recorded one
+        if (folder / LEDGER).is_file():  # ignoring its decisions would replay another run than the recorded one
             raise MissingExtensionError.needed_by(f"The ledger in {folder}")
         return ()
 
@@ -85,7 +90,7 @@ class RunRecords:
             return None
 
     def begin(self, genesis: Genesis) -> None:
-        """A run begins, or a resumed folder goes on with its run."""
+        """Store the genesis when a run begins, or when a resumed folder goes on with its run."""
         write_atomic(self._folder / GENESIS, json.dumps(genesis.to_dict()))
 
     def add(self, proven: ProvenDecision) -> None:

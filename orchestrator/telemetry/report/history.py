@@ -1,4 +1,7 @@
-"""The steps that earlier starts of a run have trained. A resume begins new journals, and this keeps its curves whole.
+"""Keeps the steps that earlier starts of a run have trained.
+
+A report's *journal* has a line for each step, and a resume begins a new one. `carry_history` first condenses the old
+journal into the *history*, so that the report's curves still begin with the first step.
 
 The history is a file of its own, so every writer of the report finds it. It is bounded however long the run lasts.
 """

@@ -1,5 +1,9 @@
-"""The speed of a training run while it trains. A step that has waited through a night says nothing about the next
-one."""
+"""Estimates the speed of a run while it trains, without its pauses.
+
+A step that has waited through a night says nothing about the next one. So a step that took far longer than the median
+counts as if it had taken the median. The report and the progress display use `Pace` for tokens per second and the time
+left.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,12 @@ class Pace:
     def _measured(self) -> tuple[int, int, float]:
         """Return steps, tokens and seconds, without the first decision: it includes the time to build the stages."""
         recent = self._recent
+        # The first decision counts only while there is no other. With earlier steps, it has left `recent` already.
         counted = recent if self._earlier_steps else recent[1:] or recent
-        seconds = sum(one.steps * min(_unpaused_s(one, recent), _unbroken_s(one, counted)) for one in counted)
-        return sum(one.steps for one in counted), sum(one.tokens for one in counted), seconds
+        seconds = sum(
+            decided.steps * min(_unpaused_s(decided, recent), _unbroken_s(decided, counted)) for decided in counted
+        )
+        return sum(decided.steps for decided in counted), sum(decided.tokens for decided in counted), seconds
 
     @property
     def tokens_per_s(self) -> float | None:
@@ -72,7 +79,7 @@ class Pace:
 
     def seconds_for(self, steps: int) -> float | None:
         """Return how long this many further steps take; None until the second step, as the first includes the start."""
-        if steps > 0 and sum(one.steps for one in self._recent) < 2:
+        if steps > 0 and sum(decided.steps for decided in self._recent) < 2:
             return None
         measured, _, seconds = self._measured()
         return max(steps, 0) * seconds / measured if measured else None
@@ -82,17 +89,19 @@ class Pace:
         recent = self._recent
         if not self._has_paused:
             return seconds
-        measured_s = self._earlier_s + sum(one.steps * _unpaused_s(one, recent) for one in recent)
-        return steps * measured_s / (self._earlier_steps + sum(one.steps for one in recent))
+        measured_s = self._earlier_s + sum(decided.steps * _unpaused_s(decided, recent) for decided in recent)
+        return steps * measured_s / (self._earlier_steps + sum(decided.steps for decided in recent))
 
 
-def _unpaused_s(one: Decided, recent: Sequence[Decided]) -> float:
+def _unpaused_s(decided: Decided, recent: Sequence[Decided]) -> float:
+    """Return the seconds per step of a decision, or the median if the decision includes a pause."""
     usual = statistics.median_low(other.step_s for other in recent)
-    is_paused = one.step_s > PAUSE_FACTOR * usual and one.steps * (one.step_s - usual) > PAUSE_S
-    return usual if is_paused else one.step_s
+    is_paused = decided.step_s > PAUSE_FACTOR * usual and decided.steps * (decided.step_s - usual) > PAUSE_S
+    return usual if is_paused else decided.step_s
 
 
-def _unbroken_s(one: Decided, counted: Sequence[Decided]) -> float:
+def _unbroken_s(decided: Decided, counted: Sequence[Decided]) -> float:
+    """Return the seconds per step of a decision, or the median if the decision includes a shorter break."""
     usual = statistics.median_low(other.step_s for other in counted)
-    has_break = one.step_s > BREAK_FACTOR * usual > 0 and one.steps * (one.step_s - usual) > BREAK_S
-    return usual if has_break else one.step_s
+    has_break = decided.step_s > BREAK_FACTOR * usual > 0 and decided.steps * (decided.step_s - usual) > BREAK_S
+    return usual if has_break else decided.step_s

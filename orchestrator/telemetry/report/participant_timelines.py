@@ -1,4 +1,8 @@
-"""The stage and the state of each of a run's participants over time, as the report shows them."""
+"""The stage and the state of each of a run's participants over time, as the report shows them.
+
+The report passes on the participants of every status. Statuses in which stage and state stay the same are merged into
+one *segment*. The page draws each participant's segments as a *lane*.
+"""
 
 from __future__ import annotations
 
@@ -103,13 +107,13 @@ class ParticipantTimelines:
             self._lanes.setdefault(lane.status.name, lane)
 
     def set_away(self, names: Iterable[str], time: float) -> None:
-        """Mark those as absent whose last status is from an earlier process."""
+        """Mark these participants as dead, if their last status is from an earlier process."""
         for lane in filter(None, map(self._lanes.get, names)):
             if not lane.is_watched:
                 lane.update(dataclasses.replace(lane.status, state="dead"), time)
 
     def end_all(self, time: float) -> None:
-        """Mark all as gone: the run goes on with others."""
+        """Mark all present participants as having left, because the run goes on with others."""
         for lane in self._lanes.values():
             if lane.status.state not in ("dead", "left"):
                 lane.update(dataclasses.replace(lane.status, state="left"), time)

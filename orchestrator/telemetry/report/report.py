@@ -1,4 +1,9 @@
-"""The report of a run: `report.json` for programs and `report.html` for a browser."""
+"""The report of a run: `report.json` for programs and `report.html` for a browser.
+
+`Telemetry` feeds a `Report` with every commit, event and status, and the recorder calls `write` regularly. The recorder
+also appends commits and events to *journals*, from which a later process rebuilds the report. An *era* counts the run's
+rollbacks. In a long run the steps are *thinned*: only some records are kept, but the totals count all.
+"""
 
 from __future__ import annotations
 
@@ -48,15 +53,18 @@ SCHEMA = "tessera.report/1"
 MAX_EVENTS = 10_000
 """Events in a report. The oldest are dropped first."""
 MAX_EVENTS_THINNED = 1000
-"""The same once the steps are thinned."""
+"""The most events in a report whose steps are thinned."""
 EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
-    one.__name__
-    for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, SettingsSteered, ViewChanged)
-) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)}
+    kind.__name__
+    for kind in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, SettingsSteered, ViewChanged)
+) | {
+    kind.__name__ for kind in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed, StoppedEarly, LessonLearned)
+}
 SHARED_FACTS |= {
-    one.__name__ for one in (LiarsNotTolerated, LiarsTolerated, PartRaised, SamplesSkipped, SpikeSkipped, SpikeTrained)
+    kind.__name__
+    for kind in (LiarsNotTolerated, LiarsTolerated, PartRaised, SamplesSkipped, SpikeSkipped, SpikeTrained)
 }
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
@@ -139,7 +147,7 @@ class Report:
         self._disputed: dict[str, dict[str, Any]] = {}
         """The disputes, by name. Like the convictions, they outlast the events that have told them."""
         self._tolerated_liars: int = self._config.get("consensus", {}).get("liars", 0)
-        """The fewest that any committed view has tolerated."""
+        """The fewest lying voters that any committed view has tolerated."""
         self._largest_share: tuple[float, str] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
@@ -161,7 +169,7 @@ class Report:
         earlier = completed_report(earlier)
         self._started = min(self._started, float(earlier["started"]))
         self._lanes.restore(earlier["participants"])
-        self._changes = [ShownChange(**one) for one in earlier["changes"]]
+        self._changes = [ShownChange(**change) for change in earlier["changes"]]
         if earlier["max_group_share"] is not None:
             self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
 
@@ -200,6 +208,7 @@ class Report:
         if self.newest is None or (record.era, record.step) >= (self.newest.era, self.newest.step):
             self.newest = record
             self.incidents.add_commit(record, time)
+        # `pace.add` returns True for a step with a pause, which would distort the profile.
         if is_new and not self.pace.add(record):
             self._profile.add(record)
         self._keep_timeline(record)
@@ -211,6 +220,7 @@ class Report:
         return self._series.lacks(record)
 
     def _keep_timeline(self, record: CommitRecord) -> None:
+        """Remember the newest record with timelines of its participants, and forget one that a rollback has undone."""
         known = self._timeline
         if known is not None and known.era < record.era and known.step >= record.step:
             known = self._timeline = None
@@ -241,7 +251,7 @@ class Report:
         self.padding_share = padding_after(event, self.padding_share)
         if event.kind == DataFound.kind:
             self._data = [str(line) for line in event.data.get("lines", ())]
-        # which participants say something may matter there; the clock of their machine may be ahead
+        # The incident log also gets repeats, since it matters there who reports. A reporter's clock may be ahead.
         self.incidents.add(dataclasses.replace(event, time=min(event.time, self._clock())))
         if len(self._heard) > MAX_HEARD:
             del self._heard[next(iter(self._heard))]
@@ -261,7 +271,10 @@ class Report:
             self._events_dropped += 1
 
     def _is_known(self, event: Event) -> bool:
-        """Return whether another participant has told the same shortly before: 300 tell of each member that joins."""
+        """Return whether another participant has reported the same fact shortly before, and remember this report.
+
+        Among 300 participants, each join would otherwise be stored 300 times.
+        """
         if event.name not in SHARED_FACTS:
             return False
         fact = (event.name, repr(event.data))
@@ -283,7 +296,7 @@ class Report:
         self._lanes.set_away(names, self._clock())
 
     def add_checkpoint(self, place: tuple[int, int]) -> None:
-        """The checkpoint with this timeline and commit is complete."""
+        """Note that the checkpoint with this timeline and commit is complete."""
         self._checkpoint = max(place, self._checkpoint or place)
 
     def _progress(self) -> dict[str, Any]:
@@ -303,7 +316,7 @@ class Report:
         }
 
     def add_share(self, share: float, group: str) -> None:
-        """A group has held this much of the model."""
+        """Note that a group of participants has held this share of the model. The largest share is kept."""
         if self._largest_share is None or share > self._largest_share[0] + 1e-9:
             self._largest_share = share, group
 
@@ -364,7 +377,7 @@ class Report:
             "validation": validation,
             "history": [vars(point) for point in self._history if not steps or point.step < steps[0]["step"]],
             "evaluations": self._evaluations,
-            "changes": [dataclasses.asdict(one) for one in self._changes],
+            "changes": [dataclasses.asdict(change) for change in self._changes],
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],
             "incidents": self.incidents.to_list(),
             "totals": totals(steps, validation, series.sums if series.is_thinned else None)

@@ -1,7 +1,11 @@
-"""The state of a long run's report up to some place in its journals, from which the next process reads on.
+"""Caches the state of a long run's report, so that the next process need not read its journals whole.
 
-It is only a cache. One that is missing, damaged, of another release or of other journals is ignored, and the journals
-are then read whole. An incident that was still going on ends with it.
+A report is rebuilt from its *journals*, which have a line for each step and event. Reading them whole takes long for a
+long run. So the recorder regularly saves the report's state together with its `Position` in the journals, and the next
+process reads on from there. This is not the snapshot of a stage.
+
+A cache that is missing, damaged, of another release or of other journals is ignored, and the journals
+are then read whole. An incident that was still going on is saved as ended.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ STATE: dict[str, Any] = {
     "_series.sums.boundary_bytes": Counter[str],
     "_series.sums.microbatches": Counter[str],
 }
-"""The attributes of a `Report` that follow from its journals, with their types. Events and incidents are apart."""
+"""The attributes of a `Report` that follow from its journals, with their types. `_Snapshot` has the rest."""
 
 
 @dataclass
@@ -101,7 +105,7 @@ class Position:
     """The size of the ledger of each earlier cut when its steps were added, by the name of its folder."""
 
     def at(self, folder: Path, steps: int, events: int) -> Position:
-        """Return it at later offsets of the two journals. Raises OSError."""
+        """Return this position, advanced to the given offsets in the two journals. Raises OSError."""
         pages = dict(self.pages)
         for start, end, line in placed_lines(folder / Journal.NAME, self.steps.end, steps):
             if isinstance(step := line.get("step"), int):
@@ -138,6 +142,7 @@ def save_snapshot(report: Report, folder: Path, position: Position, now: float) 
 
 
 def _settled(incident: Incident, now: float) -> Notice:
+    """Return an incident as a notice with its final sentence, which has ended and was already shown."""
     return Notice(
         began=incident.time,
         severity=incident.severity,

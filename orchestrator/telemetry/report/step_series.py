@@ -1,4 +1,9 @@
-"""The committed steps of a report: exact totals of all, and the records of a bounded number."""
+"""The committed steps of a report: exact totals of all, and the records of a bounded number.
+
+A long run has too many steps for a report, so its series are *thinned*; see `thinned_series`. Records may also arrive
+twice, or be undone by a rollback, which begins a new *era*. To keep the totals exact all the same, `StepSeries` notes
+what each step has added to them in a `StepTable`, which pages to disk. The *closing* record of a run only validates.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +29,9 @@ CACHED_PAGES = 5
 Timed = tuple[CommitRecord, float]
 """A record and the Unix time at which it was received."""
 STEP_PEAKS: tuple[Measure[Timed], ...] = (
-    lambda one: one[0].loss,
-    lambda one: one[0].grad_norm,
-    lambda one: one[0].seconds,
+    lambda timed: timed[0].loss,
+    lambda timed: timed[0].grad_norm,
+    lambda timed: timed[0].seconds,
 )
 VALIDATION_PEAKS: tuple[Measure[float], ...] = (lambda loss: loss, lambda loss: -loss)
 MAX_GAPS = 100
@@ -72,7 +77,7 @@ class StepTable:
     def lines_from(self, first: int) -> Iterator[tuple[int, int, str]]:
         """Yield step, commit and line from this step on. The caller may delete them meanwhile."""
         for number in sorted(
-            one for one in {*self._places, *self._cache, *self._earlier} if one >= first // PAGE_STEPS
+            page for page in {*self._places, *self._cache, *self._earlier} if page >= first // PAGE_STEPS
         ):
             for key, line in list(self._page(number).items()):
                 step, commit = map(int, key.split())
@@ -126,7 +131,7 @@ class StepSeries:
     """
 
     def __init__(self) -> None:
-        self._steps = ThinnedSeries(STEP_PEAKS, extremes=(lambda one: one[1], lambda one: -one[1]))
+        self._steps = ThinnedSeries(STEP_PEAKS, extremes=(lambda timed: timed[1], lambda timed: -timed[1]))
         self._validation = ThinnedSeries(VALIDATION_PEAKS)
         self._tallies: dict[Key, PairTally] = {}
         """The margins of the validations that are kept."""
@@ -147,7 +152,7 @@ class StepSeries:
 
         def page(number: int) -> dict[str, str]:
             counted = (record for record in read(number) if not _is_given_up(record, eras))
-            return {f"{one.step} {one.commit}": json.dumps(StepFigures.of(one)) for one in counted}
+            return {f"{record.step} {record.commit}": json.dumps(StepFigures.of(record)) for record in counted}
 
         self._table = StepTable()
         self._table.go_on_after(pages, page)
@@ -159,7 +164,8 @@ class StepSeries:
         line = json.dumps(figures)
         series = self._steps if figures.trains else self._closing
         kept = series.get(key)
-        if _same(kept[0], record) if kept is not None else self._table.get(*key) == line:
+        is_repeat = _same(kept[0], record) if kept is not None else self._table.get(*key) == line
+        if is_repeat:
             return False
         if record.era < self._newest_era and _is_given_up(record, self._eras):
             return False
@@ -172,10 +178,14 @@ class StepSeries:
             self._validation.put(key, record.validation_loss)
         if record.validation_tally.pairs:
             tallies = self._tallies | {key: record.validation_tally}
-            self._tallies = {one: tallies[one] for one, _ in self._validation.items() if one in tallies}
+            self._tallies = {
+                kept_key: tallies[kept_key] for kept_key, _ in self._validation.items() if kept_key in tallies
+            }
         if record.set_losses:
             known_losses = self._set_losses | {key: record.set_losses}
-            self._set_losses = {one: known_losses[one] for one, _ in self._validation.items() if one in known_losses}
+            self._set_losses = {
+                kept_key: known_losses[kept_key] for kept_key, _ in self._validation.items() if kept_key in known_losses
+            }
         self._present.add(record.step)
         self.sums.add(figures)
         return True
@@ -208,9 +218,11 @@ class StepSeries:
         self._restore_validation(record.step)
 
     def _restore_validation(self, end: int) -> None:
-        """The validation before a rollback's step is the newest one now, and may have been thinned out."""
+        """Bring back the validations just before a rollback's step: they are the newest now, but may be thinned out."""
         kept = [step for (step, _), _ in self._validation.items() if step < end]
-        for step, commit, line in self._table.lines_from(kept[-1]) if kept and self._validation.every > 1 else ():
+        if not kept or self._validation.every <= 1:
+            return
+        for step, commit, line in self._table.lines_from(kept[-1]):
             if (loss := StepFigures(*json.loads(line)).validation_loss) is not None:
                 self._validation.put((step, commit), loss)
 
@@ -257,18 +269,19 @@ class StepSeries:
 
 
 def _is_given_up(record: CommitRecord, eras: dict[int, int]) -> bool:
+    """Whether a later era has begun at or before the record's step, so that a rollback has undone it."""
     return any(record.era < era and record.step >= step for era, step in eras.items())
 
 
-def _same(one: CommitRecord, other: CommitRecord) -> bool:
+def _same(record: CommitRecord, other: CommitRecord) -> bool:
     """Whether two records are equal, with NaN equal to NaN: a diverged run reports it repeatedly.
 
     A record from the journal may have no profiles.
     """
-    if not (one.profiles and other.profiles):
-        one = dataclasses.replace(one, profiles={})
+    if not (record.profiles and other.profiles):
+        record = dataclasses.replace(record, profiles={})
         other = dataclasses.replace(other, profiles={})
-    return one == other or repr(one) == repr(other)
+    return record == other or repr(record) == repr(other)
 
 
 def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:

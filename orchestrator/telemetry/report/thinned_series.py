@@ -1,4 +1,8 @@
-"""A series over steps with a bounded number of points: all of a short run, and a selection of a long one."""
+"""A series over steps with a bounded number of points: all of a short run, and a selection of a long one.
+
+A report must stay small however long its run lasts, but its charts should still show every spike. So *thinning* keeps
+the peaks of each interval of steps, beside one regular sample.
+"""
 
 from __future__ import annotations
 
@@ -79,11 +83,15 @@ class ThinnedSeries[T]:
 
 
 def _height(value: float | None) -> float:
-    """A value that is not a number is the highest peak: there the run has diverged."""
-    return -math.inf if value is None else math.inf if math.isnan(value) else value
+    """Return a value for comparing peaks. A missing one is lowest, and NaN is highest: there the run has diverged."""
+    if value is None:
+        return -math.inf
+    return math.inf if math.isnan(value) else value
 
 
 def can_be_thinned(every: int, span: int) -> bool:
     """Whether a series whose points were spread over `span` steps can have reached intervals of this width."""
     is_power_of_two = every >= 2 and every & (every - 1) == 0
+    # The width doubles only when the half width gives more than MAX_INTERVALS intervals.
+    # A span touches at most `span // width + 2` of them.
     return is_power_of_two and span >= MAX_POINTS and span // (every // 2) + 2 > MAX_INTERVALS

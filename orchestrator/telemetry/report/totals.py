@@ -1,4 +1,8 @@
-"""Totals of a run."""
+"""Computes the totals of a run: steps, tokens, time and bytes.
+
+A short run's totals are summed from the steps of its report. A long run's report keeps only some steps (it is
+*thinned*), so `StepSums` keeps running sums of all. A step that a rollback undoes is subtracted from them again.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +119,7 @@ def totals(
     """Return the `totals` of a report from its steps and validation points. If they are thinned, `sums` are of all."""
     sums = sums or StepSums.of(steps)
     seconds = max(wall_seconds(steps), sums.duration_s)
+    # Unary plus drops a Counter's entries that rollbacks have brought back to zero.
     boundaries = {*(+sums.boundary_bytes), *boundary_totals(steps)}
     return {
         "steps": sums.steps,
@@ -124,7 +129,9 @@ def totals(
         "seconds": seconds,
         "tokens_per_s": sums.tokens / seconds if seconds > 0 else None,
         "boundary_bytes": sums.boundary_bytes.total(),
-        "boundary_bytes_by_boundary": {one: sums.boundary_bytes[one] for one in sorted(boundaries, key=int)},
+        "boundary_bytes_by_boundary": {
+            boundary: sums.boundary_bytes[boundary] for boundary in sorted(boundaries, key=int)
+        },
         "averaging_bytes": sums.averaging_bytes,
         "control_bytes": sums.control_bytes,
         **({"direct_bytes": sums.direct_bytes} if sums.direct_bytes else {}),
@@ -135,7 +142,7 @@ def totals(
 
 
 def _representable(seconds: float | Fraction) -> float:
-    """A leader that lies can name any duration."""
+    """Clamp seconds to what a float can hold, and to at least 0. A leader that lies can name any duration."""
     return float(max(0, min(seconds, sys.float_info.max)))
 
 

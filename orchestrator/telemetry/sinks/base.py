@@ -1,4 +1,7 @@
-"""The interface of one telemetry output, such as the progress display or wandb."""
+"""The interface of one telemetry output, such as the progress display or wandb.
+
+An output is called a *sink*. `Telemetry` passes each commit, status, event and incident of a run to all its sinks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Remembers which run of a tracker a training run writes to, in a folder beside those of the reports."""
+"""Remembers which run of a tracker a training run writes to, in a folder beside those of the reports.
+
+An experiment tracker such as wandb has its own notion of a run, here called the *curves*. A training that is resumed
+should continue its curves instead of beginning new ones. So `TrackerSink` stores their id, and how far they are
+complete, for the next *start* of that training.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ class Curves:
     reports: list[str] = field(default_factory=list)
     """Names of the report folders of the starts. Their journals have the steps."""
     complete_before: int = 0
-    """The tracker is known to have all steps before this one. It lacks those that a killed start has held."""
+    """The tracker is known to have all steps before this one. It lacks those that a killed start had buffered."""
     complete_files: list[str] = field(default_factory=list)
     """Names of wandb's offline runs that `complete_before` accounts for, which need not be read again."""
     notes: list[Figures] = field(default_factory=list)

@@ -1,4 +1,7 @@
-"""What wandb, TensorBoard and MLflow get of a step, a change of settings and an evaluation."""
+"""What wandb, TensorBoard and MLflow get of a step, a change of settings and an evaluation.
+
+The *figures* of each are one flat dictionary, which is the same for all trackers. `TrackerSink` queues them.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ def line_values(line: Mapping[str, Any]) -> Figures | None:
 
 def values(record: CommitRecord) -> Figures:
     """Return the figures of a step, without those that are missing or not finite."""
-    found: dict[str, float | None] = {
+    figures: dict[str, float | None] = {
         "loss": record.loss,
         "validation_loss": record.validation_loss,
         "grad_norm": record.grad_norm,
@@ -61,13 +64,13 @@ def values(record: CommitRecord) -> Figures:
         "mfu": _mfu(record) if record.tokens else None,
         "peak_memory_bytes": max((profile.peak_memory for profile in record.profiles.values()), default=0) or None,
     }
-    found |= record.tally.figures()
-    found |= {f"validation_{name}": value for name, value in set_figures(record.set_losses).items()}
-    found |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
-    found |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
+    figures |= record.tally.figures()
+    figures |= {f"validation_{name}": value for name, value in set_figures(record.set_losses).items()}
+    figures |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
+    figures |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
     # A user's metric does not replace one of these.
-    found |= {f"metrics/{name}" if name in (*found, "step") else name: value for name, value in record.metrics}
-    return {k: v for k, v in found.items() if v is not None and math.isfinite(v)} | {"step": record.step}
+    figures |= {f"metrics/{name}" if name in (*figures, "step") else name: value for name, value in record.metrics}
+    return {k: v for k, v in figures.items() if v is not None and math.isfinite(v)} | {"step": record.step}
 
 
 def _mfu(record: CommitRecord) -> float | None:

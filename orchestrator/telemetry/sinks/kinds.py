@@ -1,4 +1,8 @@
-"""The outputs that `Telemetry` asks for more than a `Sink` offers. It knows them only by these interfaces."""
+"""The interfaces of the outputs that offer more than a `Sink`.
+
+A `Sink` is any output of a run. These interfaces add what `Telemetry` needs of the display, the live page and the
+trackers, so that it need not import their implementations.
+"""
 
 from __future__ import annotations
 

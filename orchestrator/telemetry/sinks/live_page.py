@@ -1,4 +1,9 @@
-"""The report as a page in the browser while the run lasts, for this user only."""
+"""The report as a page in the browser while the run lasts, for this user only.
+
+`PageServer` answers the browser from its own thread. The page is rendered in the thread that reports the run. So a
+request just sets a flag, and `LivePage` renders the page with the next status or step. An open tab polls. It also holds
+a WebSocket, through which it gets the final page when the run ends.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +35,14 @@ RENDER_WAIT_S = 5.0
 LAST_PAGE_S = 2.0
 """The time that the end of a run gives open tabs to take the last page."""
 MAX_TABS = 64
-"""Further ones only poll."""
+"""The most tabs that can wait for the last page. Further ones only poll."""
 
 
 class PageServer:
     """Serves one page on this machine, to this account only.
 
     Args:
-        port: to listen at; 0: a free one.
+        port: the port to listen on; 0 for a free one.
         content: returns the page. It is called in a thread, and may wait.
         panel: returns what answers requests for other paths.
 
@@ -116,6 +121,7 @@ class PageServer:
 
 
 def _check_reader(request: web.Request) -> None:
+    """Refuse a request for a foreign host name, or from another account of this machine."""
     if request.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
         raise web.HTTPForbidden
     if not is_own_transport(request.transport):
@@ -126,8 +132,8 @@ class LivePage(Page):
     """Serves the page at `url`. It is made in the thread that reports the run, and only if somebody looks at it.
 
     Args:
-        report: of the run.
-        port: to listen at; 0: a free one.
+        report: the run's report.
+        port: the port to listen on; 0 for a free one.
         clock: in seconds.
 
     Raises OSError if the port is taken.
@@ -161,12 +167,14 @@ class LivePage(Page):
         self._is_current.set()
 
     def _render_if_asked(self) -> None:
+        """Render the page if a request waits and the time budget allows. Otherwise mark it as outdated."""
         if self._asked.is_set() and self._clock() >= self._next:
             self._render()
         else:
             self._is_current.clear()
 
     def _newest(self) -> bytes:
+        """In a server thread: ask for a new page, wait for it for a limited time, and return the newest one."""
         self._asked.set()
         if self._clock() >= self._next:  # else it was made a moment ago
             self._is_current.wait(RENDER_WAIT_S)

@@ -147,6 +147,7 @@ class RayMetrics:
             self._set("tessera_participants", number, stage=str(stage))
 
     def _who(self, name: str) -> dict[str, str]:
+        """Return the tags that name a participant and its stage."""
         label = name.encode("ascii", "backslashreplace").decode()  # Ray takes no other letters
         return {"participant": label, "stage": self._stage.get(name, "")}
 
@@ -162,9 +163,8 @@ class RayMetrics:
         if name not in self._made:
             from ray.util import metrics
 
-            kind, (description, tags) = (
-                (metrics.Gauge, GAUGES[name]) if name in GAUGES else (metrics.Counter, COUNTERS[name])
-            )
+            kind = metrics.Gauge if name in GAUGES else metrics.Counter
+            description, tags = GAUGES[name] if name in GAUGES else COUNTERS[name]
             self._made[name] = kind(name, description=description, tag_keys=("run", *tags))
         return self._made[name]
 

@@ -1,4 +1,11 @@
-"""The files of a run: a journal line for each commit and event, and a report that is written regularly."""
+"""The files of a run: a journal line for each commit and event, and a report that is written regularly.
+
+`Recorder` is the output of `Telemetry` that writes to the report's folder. The *journals* (metrics.jsonl, events.jsonl)
+are append-only, and a process that takes over, such as a new driver, rebuilds the report from them. The *ledger* has
+the run's *genesis* (its first members and settings) and signed decisions, from which steps that the journal lacks are
+filled in. A training may go on as several runs, called *cuts*. They share one report, and `first_era` tells their steps
+apart.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +85,11 @@ class Recorder:
         """Open the files, and write the events from before that."""
         self._resumes = resume
         self._position = (resume and restore_snapshot(self._report, self._folder, record_from)) or Position()
-        """That of the last snapshot. It explains the next three attributes."""
+        """Where the report's last cached state ends in the journals. `Position` explains the next three attributes."""
         self._commits = self._position.commits
-        self._reported = defaultdict(Ranges, {era: Ranges.of(one) for era, one in self._position.reported.items()})
+        self._reported = defaultdict(
+            Ranges, {era: Ranges.of(ranges) for era, ranges in self._position.reported.items()}
+        )
         self._read_cuts = self._position.read_cuts
         self._journal = Journal(self._folder, resume=resume)
         self._events = Journal(self._folder, resume=resume, name=Journal.EVENTS)
@@ -94,7 +103,9 @@ class Recorder:
                 self._close_files()
                 raise
             self._report.incidents.skip_past()
-            with contextlib.suppress(OSError, LookupError, TypeError, ValueError, RecursionError):  # it only adds lanes
+            with contextlib.suppress(
+                OSError, LookupError, TypeError, ValueError, RecursionError
+            ):  # the report is optional
                 self._report.restore(json.loads((self._folder / "report.json").read_bytes()))
         for event in events:
             with contextlib.suppress(OutputDelayedError):
@@ -112,7 +123,10 @@ class Recorder:
                 self._write_if_due()
 
     def _line(self, record: CommitRecord) -> dict[str, Any]:
-        """Profiles are most of a line, so a long run writes those of the steps with timelines only."""
+        """Count a record as reported, and return its line for the journal.
+
+        Profiles are most of a line, so a long run writes them only for the steps with timelines.
+        """
         self._note_reported(record)
         first = record.step if record.round is None else record.round[0]
         has_profiles = self._commits <= MAX_POINTS or is_due(TIMELINE_EVERY, first - 1, record.step - first + 1)
@@ -138,7 +152,7 @@ class Recorder:
             self._write_report()
 
     def restarted(self) -> None:
-        """The next `begin` is that of the same training, with other participants and decisions."""
+        """Prepare for a next `begin` that continues the same training, with other participants and decisions."""
         self._resumes = True
         self._reported.pop(self._report.first_era, None)
 
@@ -156,7 +170,7 @@ class Recorder:
             self._write_report()
 
     def _add_unreported(self) -> None:
-        """A process that is killed may have written a decision, and not yet its steps."""
+        """Add the ledger's steps that the journal lacks: a killed process may have written only the decision."""
         if self._resumes:
             self._add_earlier_cuts()
             self._add_from_ledger(partial(_is_not_in, self._reported[self._report.first_era]))
@@ -177,16 +191,20 @@ class Recorder:
         self._read_cuts = sizes
 
     def _add_steps(self, decisions: Iterable[ProvenDecision], offset: int, end: float = math.inf) -> None:
+        """Add the unknown steps before `end` of these decisions to report and journal, with `offset` added to their
+        era."""
         for line in self._journal.news():  # another writer may have added the same steps
             _read_line(self._add_commit, line)
         for decision in (proven.decision for proven in decisions):
-            for step in decision.record.single_steps() if decision.record is not None else ():
+            steps = decision.record.single_steps() if decision.record is not None else ()
+            for step in steps:
                 record = replace(step, era=step.era + offset) if offset else step
                 if record.step < end and self._report.lacks(record) and self._report.add_commit(record):
                     self._journal.append(self._line(record))
             self._reported[offset].add(decision.slot)
 
     def _note_reported(self, record: CommitRecord) -> None:
+        """Count a journaled step, and mark its slot as reported once the last step of the decision is there."""
         self._commits += 1
         is_of_run = record.era >= self._report.first_era  # an earlier cut has had the same slots
         if is_of_run and (record.round is None or record.commit == record.round[1]):
@@ -272,7 +290,7 @@ class Recorder:
         """Add what other writers have left: a driver before this one, or participants that took over for a while."""
         commits = ((self._add_commit, line) for line in self._journal.news())
         events = ((self._add_event, line) for line in self._events.news())
-        for add, line in heapq.merge(commits, events, key=lambda one: _time(one[1]) or 0.0):  # incidents need both
+        for add, line in heapq.merge(commits, events, key=lambda item: _time(item[1]) or 0.0):  # incidents need both
             _read_line(add, line)
 
     def _add_commit(self, line: Mapping[str, Any]) -> None:
@@ -286,7 +304,7 @@ class Recorder:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Write the report, including what participants left in the journals. Raises OSError after some tries."""
-        if self._closed:  # `Telemetry` closes an output that raises once more
+        if self._closed:  # if this raises, `Telemetry` calls it again
             return
         self._closed = True
         try:
@@ -315,7 +333,7 @@ class Recorder:
 
 @contextlib.contextmanager
 def _tried_again() -> Iterator[None]:
-    """The disk may have room again later."""
+    """Turn an OSError into OutputDelayedError, so that the recorder stays enabled: the disk may have room later."""
     try:
         yield
     except OSError as error:

@@ -1,4 +1,10 @@
-"""Gives a connection to a tracker its steps in order: those that arrive, and those that only the journals have."""
+"""Gives a connection to a tracker its steps in order: those that arrive, and those that only the journals have.
+
+A tracker such as wandb misses steps that are trained while no driver runs, and loses those that it had buffered when it
+was killed. The reports' *journals* have a line for every step. `TrackerSink` makes a `StepLog` for each connection,
+which fills such gaps from the journals. A *start* is one launch of a training, and the *curves* are the tracker's run
+that all its starts share.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +26,12 @@ Position = tuple[float, float]
 class StepLog:
     """Logs steps with the tokens so far. Before each, it logs the earlier ones that the tracker lacks.
 
-    A tracker lacks the steps that were trained without a command, and those that it held when it was killed.
-
     Args:
         log: gives the tracker the figures of one step.
-        figures_of: returns those of a journal's line.
-        folder: of the present start's report.
+        figures_of: returns the figures of a journal's line.
+        folder: the report folder of the present start.
         reports: the report folders of all starts with these curves.
-        trunk: those of the training run from which this one has branched. They only count for the tokens.
+        trunk: the report folders of the training from which this one has branched. Only their tokens are counted.
     """
 
     def __init__(
@@ -46,7 +50,8 @@ class StepLog:
         self._journal = _JournalReader(folder)
         self._tokens = _TokenCount()
         self._position: Position = (-1, -1)
-        """Of the newest step with a loss that has arrived, or that the present start's journal has given."""
+        """The position of the newest step with a loss that has arrived, or that the present start's journal has given.
+        """
         self._found: set[tuple[int, float | None]] = set()
         """Step and loss of all else that the tracker has from `complete_before` on."""
         self._has_begun = False
@@ -74,6 +79,7 @@ class StepLog:
         self._catch_up((math.inf, math.inf))
 
     def _catch_up(self, end: Position) -> None:
+        """Log the journaled steps before `end` that the tracker lacks. The first call also reads the earlier starts."""
         if not self._has_begun:
             self._has_begun = True
             self.complete_before = int(min(self.complete_before, end[1]))  # the later ones are trained again
@@ -86,6 +92,7 @@ class StepLog:
                     self._position = _position(line)
 
     def _take(self, line: Line, *, is_own: bool) -> None:
+        """Log a journal's line if it is of these curves and the tracker lacks it. Otherwise only count its tokens."""
         step = line["step"]
         is_logged = step < self.complete_before or (step, line.get("loss")) in self._found
         if is_own and not is_logged and (figures := self._figures_of(line)):
@@ -158,9 +165,9 @@ def _earlier_lines(folders: Iterable[Path], present: Path, first_step: float) ->
     Each start counts up to the step at which a later one has begun, since that has given up the others.
 
     Args:
-        folders: of the starts' reports.
+        folders: the report folders of the starts.
         present: the folder of the present start, whose own journal is left out.
-        first_step: of the present start, if its journal has no earlier one.
+        first_step: where the present start begins, if its journal has no earlier one.
     """
     own = present / Journal.NAME
     journals = {path for folder in folders for path in folder.glob("metrics*.jsonl")} - {own}

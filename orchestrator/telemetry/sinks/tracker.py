@@ -1,4 +1,9 @@
-"""What the sinks for wandb, TensorBoard and MLflow share: what is logged, in which order, and to which run."""
+"""What the sinks for wandb, TensorBoard and MLflow share: what is logged, in which order, and to which run.
+
+An experiment tracker may be slow or unreachable, and must not delay the training. So `Telemetry`'s calls only queue
+*figures* (names with numbers), and a thread logs them. The *curves* are the tracker's own run, which all starts of a
+training continue. The *journals* in the report folders have every step, and fill the gaps; see `step_log`.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +40,14 @@ RETRY_S = 5.0
 MAX_RETRY_S = 600.0
 """The wait after a failure doubles from the first up to this."""
 MAX_QUEUED_STEPS = 10_000
-"""Steps beyond this are taken from the journal later."""
+"""The size of the queue. Steps that do not fit are taken from the journal later."""
 
 
 @dataclass(frozen=True)
 class _Row:
     figures: Figures
     is_step: bool
-    """Otherwise it is a change of settings or an evaluation."""
+    """Whether the row is a step. Otherwise it is a change of settings or an evaluation."""
     era: int = 0
 
 
@@ -57,8 +62,8 @@ class TrackerSink(Tracker):
     this constructor last, because that starts the thread.
 
     Args:
-        run_id: of the run.
-        folder: of its report.
+        run_id: the run's id.
+        folder: the folder of its report.
         config: its resolved settings.
         trains: whether it has steps.
         has_server: whether the figures go over a network.
@@ -200,7 +205,7 @@ class TrackerSink(Tracker):
 
     def _work(self) -> None:
         """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
-        if not self._trains:  # it may never have a figure, and wandb's own process polls all the time
+        if not self._trains:  # connect only for a first figure: none may come, and wandb's process polls all the time
             self._unlogged = self._next_rows()
             if not self._unlogged:
                 return
@@ -227,6 +232,7 @@ class TrackerSink(Tracker):
                     return
 
     def _log_all(self) -> None:
+        """Connect, and log the queued rows until the run ends. Then add what only the journals have, and finish."""
         is_continued = self._curves is not None
         curves = self._connect(self._curves)
         self._has_connected = True
@@ -299,7 +305,11 @@ class TrackerSink(Tracker):
         # Rows are repeated after a failure. A tracker that is not durable gets one, so that it has none twice.
         limit = MAX_QUEUED_STEPS if self.is_durable else 1
         with contextlib.suppress(queue.Empty):
-            while len(rows) < limit and (row := self._queue.get(block=not (rows or self._closing.is_set()))):
+            while len(rows) < limit:
+                should_block = not (rows or self._closing.is_set())
+                row = self._queue.get(block=should_block)
+                if row is None:  # from `begin_closing`
+                    break
                 rows.append(row)
         return rows
 

@@ -1,5 +1,7 @@
 """Reads the steps in wandb's offline files, also in one whose writer was killed.
 
+When a training resumes, `WandbSink` uses this to learn which steps were logged already, so that it repeats none.
+
 Such a file is a log in LevelDB's format, after a header of wandb's own. Its records are protocol buffers.
 """
 

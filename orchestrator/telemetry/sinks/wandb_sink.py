@@ -1,4 +1,9 @@
-"""Logs to Weights & Biases."""
+"""Logs to Weights & Biases.
+
+`TrackerSink` has the queue, the thread and the retries, and this module supplies the calls of wandb. The *curves* are
+wandb's run, which a resumed training continues. wandb logs through a background process of its own, its *service*,
+which can be killed separately.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ ATTEMPTS_PER_ID = 10
 """Of this many attempts in a row, the last one asks for a new run."""
 _DELETED = re.compile(r"\bdeleted\b|\b(409|410)\b", re.IGNORECASE)
 MAX_RESTARTS = 3
-"""How often wandb's own process is started again at once. A scheduler signals it with all others."""
+"""How often wandb's own process is started again at once. A job scheduler's signal to the job also ends it."""
 
 
 class WandbSink(TrackerSink):
@@ -144,6 +149,8 @@ class WandbSink(TrackerSink):
             curves.complete_files = [path.parent.name for path in self._offline_files(curves)]
 
     def _tries_again(self, error: BaseException) -> bool:
+        """Retry at once if wandb's service may have ended or its run was deleted. Otherwise wait as the base class
+        does."""
         _remove_exit_hook()
         if isinstance(error, ImportError):
             return False
@@ -187,7 +194,7 @@ def _ignore_lost_service() -> None:
 
 
 def end_service() -> None:
-    """End wandb's own process. It ends with this one, but would stay for good if this one replaces its program."""
+    """End wandb's own process. It ends with this process, but would outlive an `exec`."""
     if "wandb" in sys.modules:
         ending = threading.Thread(target=_remove_exit_hook, name="tessera-wandb-end", daemon=True)
         ending.start()

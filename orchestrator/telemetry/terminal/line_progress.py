@@ -1,4 +1,9 @@
-"""The progress display for logs and pipes, with one line for each step."""
+"""The progress display for logs and pipes, with one line for each step.
+
+`Telemetry` calls it like any other output. A *phase* is a text about what happens before the training, such as who is
+awaited. With `is_plain`, as for the members of a club, the figures of the protocol are left out. A *hosted* run is a
+club's, whose members come and go, so its waits are printed only if they last; see `Wait`.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +61,10 @@ class LineProgress(ProgressDisplay):
             return
         if self._wait.is_too_early(text):
             return
-        what = text.partition(":")[0]
+        topic = text.partition(":")[0]
         now = self._clock()
-        if text != self._phase and (what != self._phase.partition(":")[0] or now - self._phase_at > WAIT_INTERVAL_S):
+        is_other_topic = topic != self._phase.partition(":")[0]
+        if text != self._phase and (is_other_topic or now - self._phase_at > WAIT_INTERVAL_S):
             self._phase = text
             self._phase_at = now
             self._print(f"· {text}")

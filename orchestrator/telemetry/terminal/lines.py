@@ -31,7 +31,7 @@ def event_line(event: Event) -> str:
 
 
 def step_figures(record: CommitRecord) -> list[str]:
-    """Return a step's learning rate, gradient norm and metrics. Of the layers' loads of experts, it has the largest."""
+    """Return a step's learning rate, gradient norm and metrics. Of the expert loads, only the largest is shown."""
     figures = [f"lr {record.lr:.3g}"]
     if record.grad_norm is not None:
         figures.append(f"grad norm {record.grad_norm:.4g}")

@@ -1,4 +1,8 @@
-"""The progress display for a terminal, which is redrawn in place."""
+"""The progress display for a terminal, which is redrawn in place.
+
+`Telemetry`'s calls only update the state, and rich's thread draws it four times a second. Incidents are printed above
+the display, where they stay. With `is_plain`, as for the members of a club, the figures of the protocol are left out.
+"""
 
 from __future__ import annotations
 
@@ -122,6 +126,7 @@ class LiveProgress(ProgressDisplay):
             self._live.console.print(line, soft_wrap=False)
 
     def _check(self) -> None:
+        """Raise the error that the drawing thread has met, if any."""
         if self._error is not None:
             error = self._error
             self._error = None
@@ -135,15 +140,15 @@ class LiveProgress(ProgressDisplay):
             return Text(f"display: {type(error).__name__}", "red")
 
     def _picture(self) -> RenderableType:
+        """Build the whole display from the present state."""
         status = self._status
         needed = CALM_WAIT if self._wait.text and self._wait.is_calm else self._wait.text
         if status is not None and status.phase == RunPhase.SERVING:
             title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
             doing = "answers" if self._is_plain else f"serving commit {status.commit}"
             title.append(f"  {doing}  {duration(self._clock() - self._began)}", "not bold")
-            return Group(
-                title, *[Text(shorten(needed, 300), "cyan")] * bool(needed), *self._weights.lines(), stage_map(status)
-            )
+            waiting = [Text(shorten(needed, 300), "cyan")] if needed else []
+            return Group(title, *waiting, *self._weights.lines(), stage_map(status))
         lines: list[RenderableType] = [self._bar(), *self._weights.lines()]
         last = self._stats.last
         if last is None and not self._stats.uncommitted:
@@ -153,7 +158,9 @@ class LiveProgress(ProgressDisplay):
             lines.append(self._losses())
             if last is not None and not self._is_plain:
                 lines += [Text("  ".join(step_figures(last)), no_wrap=True, overflow="ellipsis"), self._traffic(last)]
-            if text := self._phase if status is None or status.phase == RunPhase.STARTING else needed:
+            is_starting = status is None or status.phase == RunPhase.STARTING
+            text = self._phase if is_starting else needed
+            if text:
                 lines.append(Text(shorten(text, 300), "cyan"))
         if self._status is not None:
             lines.append(stage_map(self._status))

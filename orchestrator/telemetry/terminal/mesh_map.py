@@ -1,4 +1,7 @@
-"""The map of a run's stages, with the layers and the participants of each."""
+"""The map of a run's stages, with the layers and the participants of each.
+
+The live display shows the map below its progress bar, and `tessera status` uses parts of it.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +31,8 @@ def layer_bar(member: ParticipantStatus, total: int, width: int = MAP_WIDTH) -> 
     first, last = (round(place / max(total, 1) * inner) for place in (member.first_layer, member.last_layer))
     last = max(last, first + 1) if member.last_layer > member.first_layer else first
     held = [member.embedding, *(first <= cell < last for cell in range(inner)), member.head]
-    for yes in held:
-        bar.append("█" if yes else "·", colour if yes else "dim")
+    for is_held in held:
+        bar.append("█" if is_held else "·", colour if is_held else "dim")
     return bar
 
 
@@ -60,7 +63,7 @@ def vacancy_lines(status: MeshStatus) -> list[Text]:
 
 
 def _stage_line(stage: int, members: list[ParticipantStatus], total: int, absences: AbsenceStyle) -> Text:
-    """The terminal cuts the line at its edge, so the most important comes first."""
+    """Return a stage's line. The most important comes first, since the terminal cuts the line at its edge."""
     active = sum(member.state == "active" for member in members)
     crowded = len(members) > MAX_DETAILED
     shown = sorted(members, key=lambda member: member.state == "active") if crowded else members

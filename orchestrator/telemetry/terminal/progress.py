@@ -29,7 +29,7 @@ def make_progress(
 ) -> Sink:
     """Return the display for a value of `telemetry.progress`. Raises ValueError for an unknown one.
 
-    is_plain: it is for a member of a club, and leaves the protocol's figures out.
+    is_plain: leave the protocol's figures out, as for a member of a club.
     """
     if kind not in ("live", "lines", "auto"):
         raise ValueError(f"telemetry.progress={kind} must be one of auto, live, lines.")

@@ -1,4 +1,8 @@
-"""Progress, speed and remaining time, computed from commit records."""
+"""Progress, speed and remaining time, computed from commit records.
+
+Both progress displays keep a `ProgressStats`. With local steps, a step is *complete* before its round is committed, so
+its loss is kept in `uncommitted` and shown early.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class ProgressStats:
     """Progress of a run. Lists are replaced, not changed, so that the display's thread can read them.
 
     Args:
-        steps: of the run.
+        steps: the total number of steps; 0 if it is unknown.
         codec: the section of the run config, for advice.
         clock: in seconds.
     """
@@ -48,7 +52,7 @@ class ProgressStats:
         self._count = 0
         """Steps of this run that this site has seen."""
         self.pauses_count = True
-        """Whether the summary has the time of pauses. In a hosted run they are nights, and say nothing."""
+        """Whether the summary has the time of pauses. In a club they are nights, which say nothing about speed."""
         self._tokens = 0
         self._dropped_tokens = 0
         self._padding_share = 0.0
@@ -69,6 +73,7 @@ class ProgressStats:
         self.last = record
         later = range(record.commit, record.round[1] if record.round is not None else 0)
         self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step in later}
+        # `add` returns True for a step with a pause, which would distort the profile.
         if not self._pace.add(record):
             self._profile.add(record)
         if record.loss is not None and self._count % self._stride == 0:
@@ -90,16 +95,16 @@ class ProgressStats:
         self._padding_share = report.padding_share
         records = report.records()
         sums = report.sums
-        if not (trained := [one for one in records if one.tokens]):
+        if not (trained := [record for record in records if record.tokens]):
             return
         if self.last is None:
             self._began = self._ended = self._clock()
         self.last = trained[-1]
         self._pace = copy.copy(report.pace)
         self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > trained[-1].step}
-        self.losses = [one.loss for one in trained if one.loss is not None]
+        self.losses = [record.loss for record in trained if record.loss is not None]
         self._stride = max(1, sums.steps // len(trained))
-        validated = next((one for one in records[::-1] if one.validation_loss is not None), None)
+        validated = next((record for record in records[::-1] if record.validation_loss is not None), None)
         self.validation = validated.validation_loss if validated else None
         self._validated_commit = validated.step if validated else 0
         self._count = sums.steps
@@ -165,7 +170,7 @@ class ProgressStats:
                 seconds = self._pace.without_pauses(self._count, self._seconds)
             speed = count(self._tokens / seconds) if seconds > 0 else "–"
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
-            took = duration(seconds) + " of training" * (not self.pauses_count)
+            took = duration(seconds) if self.pauses_count else f"{duration(seconds)} of training"
             padding = padding_remark(self._tokens, self._padding_share)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s{padding}")
             if self._dropped_tokens:
@@ -177,5 +182,8 @@ class ProgressStats:
         if not is_plain and (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)
         if outcome:
-            lines.append(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
+            if failure.startswith(outcome):
+                lines.append(failure)
+            else:
+                lines.append(f"{outcome}: {failure}" if failure else outcome)
         return lines

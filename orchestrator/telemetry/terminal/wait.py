@@ -1,4 +1,9 @@
-"""For whom a run waits, and whether a display should say so yet."""
+"""For whom a run waits, and whether a display should say so yet.
+
+In a club, members restart their commands when the run changes, so a short absence is normal. For a grace period after a
+start or a departure, the wait is *calm*: the progress displays do not name anybody as missing yet. Other runs have no
+grace period.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,8 @@ class Wait:
         self._since = 0.0
         self.text = ""
         self.is_calm = False
-        """Whether a club may only be changing its version: the host leaves the old run, and all find the new one."""
+        """Whether the grace period lasts. A club may only be changing its version: its host leaves the old run, and all
+        find the new one."""
 
     @property
     def seconds(self) -> float:
