@@ -19,7 +19,7 @@ from sharding.parts import is_custom
 
 CALLS_PART = "CALLS_PART"
 """A module that calls a user's part has a constant of this name, with the kind of that part."""
-OUTER_STEP = "sharding.engine.common_state"
+OUTER_STEP = "sharding.optimizers.outer"
 """An optimizer that is called from here is the outer one."""
 BACKWARD_PASS = "torch.autograd"
 """What torch itself raises in a backward pass has no frame of the part that has caused it."""

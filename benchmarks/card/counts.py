@@ -177,7 +177,7 @@ class _MetaCard(accelerators.Accelerator):
 def _meta_card(memory_bytes: int, counter: _Counter) -> Iterator[None]:
     flash = torch.ops.aten._scaled_dot_product_flash_attention
     replaced: list[tuple[Any, str, Any]] = [
-        (engines, "CommonState", MagicMock()),
+        (engines, "NEW_COMMON_STATE", MagicMock()),
         (engines, "ParameterHash", MagicMock()),
         (stage_updates, "free_spare_buffers", MagicMock()),
         (placement, "join_group", MagicMock()),

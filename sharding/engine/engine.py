@@ -38,7 +38,7 @@ from sharding.engine.calibration_step import CalibrationStep
 from sharding.engine.card_room import CardRoom
 from sharding.engine.card_trial import averaging_device
 from sharding.engine.checks import StageChecks
-from sharding.engine.common_state import CommonState
+from sharding.engine.common_state import NEW_COMMON_STATE, CommonState
 from sharding.engine.construction import (
     build_passes,
     build_weight_gradients,
@@ -219,7 +219,7 @@ class StageEngine(Engine):
         self._exported: ExportedPart | None = None
         self._common: CommonState | None = None
         if local_steps:
-            self._common = CommonState(
+            self._common = NEW_COMMON_STATE.require("averaging.interval above 1")(
                 self._named,
                 shapes,
                 self._accumulator.parts,

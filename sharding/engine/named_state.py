@@ -26,8 +26,8 @@ from sharding.optimizers.builder import state_kinds
 from sharding.optimizers.custom_updates import CustomUpdates
 from sharding.optimizers.ema import move_average
 from sharding.optimizers.matrix_updates import MatrixUpdates
-from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from, typical_square
 from sharding.optimizers.reproducible import chunks
+from sharding.optimizers.unknown_moments import UNKNOWN, fill_unknown, second_moment_from, typical_square
 from sharding.parallel.pieces import Layout, Piece, gather_layout, with_owners
 from sharding.parallel.slices import ParameterSlice
 

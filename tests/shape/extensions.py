@@ -35,6 +35,7 @@ EXTENSIONS = (
     "sharding.compression",
     "sharding.custom_optimizer",
     "sharding.generation",
+    "sharding.local_steps",
     "sharding.generic",
     "sharding.inspection",
 )

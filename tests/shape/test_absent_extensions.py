@@ -63,6 +63,7 @@ UNUSED_BY_A_PLAIN_TRAINING = (
     "orchestrator.trackers",
     "orchestrator.trustees",
     "sharding.compression",
+    "sharding.local_steps",
     "sharding.custom_optimizer",
     "sharding.generic",
     "sharding.inspection",

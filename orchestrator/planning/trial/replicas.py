@@ -35,7 +35,7 @@ from sharding.codecs.whole_model import Crossing
 from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import build_stage
-from sharding.optimizers.outer import build_outer_optimizer
+from sharding.optimizers.plain_outer import build_outer_optimizer
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec, partition
 from sharding.plan.rounds import stage_clip_factor

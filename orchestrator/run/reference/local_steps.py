@@ -50,7 +50,8 @@ from sharding.optimizers.builder import build_whole_optimizer, state_kinds
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.optimizer_state import WholeState
-from sharding.optimizers.outer import build_outer_optimizer, second_moment_from
+from sharding.optimizers.plain_outer import build_outer_optimizer
+from sharding.optimizers.unknown_moments import second_moment_from
 from sharding.plan.codec_steps import Coding
 from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.optimizer_traits import traits

@@ -21,7 +21,7 @@ from sharding.engine import weight_update
 from sharding.local_config import LocalConfig
 from sharding.measurement import amd
 from sharding.model import blocks
-from sharding.optimizers import outer, reproducible
+from sharding.optimizers import reproducible, unknown_moments
 from tests.sharding.gpu.processes import on_gpus
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
@@ -141,7 +141,7 @@ def peaks_of_a_first_moment(gpu, rank, rendezvous):
     with gpu.counting() as whole:
         table.mean(dtype=torch.float64)
     with gpu.counting() as in_blocks:
-        assert outer.typical_square(table, 2.0) == 4.0
+        assert unknown_moments.typical_square(table, 2.0) == 4.0
     return [round(counts.peak_bytes / len(table)) for counts in (whole, in_blocks)]
 
 
