@@ -9,24 +9,23 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
 from pathlib import Path
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
-from actors.interface.counted_tokens import StepSamples, trimmed
+from actors.interface.counted_tokens import StepSamples
 from actors.interface.errors import innermost_cause, reason
 from actors.interface.spec import ParticipantSpec
-from actors.interface.token_source import SteerableOpener, TokenSource
+from actors.interface.token_source import TokenSource
 from actors.interface.tracebacks import worker_raised
 from actors.run_events.base import RunEvent
 from actors.run_events.errors import StacksRecorded
 from actors.run_events.participant import (
     Bf16Emulated,
     CheckpointingTurnedOn,
-    CorpusDiffers,
-    CorpusUnreadable,
     DevicesChosen,
     SlowerThanPlanned,
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
+from actors.shards.corpus import ParticipantCorpus
 from actors.shards.extension import ShardCall
 from actors.shards.group import BuiltStage, PartFailedError, ShardGroup, ShardLostError
 from actors.shards.operations import UPDATES, Operation, Outcome, SnapshotFailed
@@ -35,7 +34,6 @@ from actors.shards.stacks import read_stacks
 from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import StateWritten, snapshot_folder, store_round
-from actors.shards.token_reader import TokenReader
 from actors.shards.traced_samples import traced_event
 from actors.steps.averaging.formats import EXACT_BITS, rounding_to
 from actors.steps.shared import effects, events
@@ -44,7 +42,6 @@ from actors.transport.wire.values import Array
 from checkpoint.format.slices import TensorSlice
 from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
-from sharding.codecs.formats import token_dtype
 from sharding.devices import Device, DeviceMemoryError, PassMemoryError, describe_devices, describe_ranks
 from sharding.finite import Origin
 from sharding.plan.partition import StageSpec, trained_parameters
@@ -72,8 +69,6 @@ _BESIDE_PASSES = (effects.HashParameters, effects.AverageGradient, *get_args(eff
 """The operations during which the shards do not count as computing."""
 
 MakeShards = Callable[[ParticipantSpec, Callable[[str], None], int], ShardGroup]
-TOKENS_AGAIN_S = 2.0
-"""The time between two attempts to open a corpus that other members are still sending."""
 
 
 def describe_failure(spec: ParticipantSpec, error: BaseException) -> str:
@@ -131,12 +126,7 @@ class ShardSupervisor:
         number, so that the late end of a replaced group cannot end its successor."""
         self._group: ShardGroup | None = None
         self._is_building = False
-        self._source: TokenSource | None = None
-        self._samples: StepSamples | None = None
-        self._steering = spec.steering
-        self._reader: TokenReader | None = None
-        """The reader for a corpus whose reads may wait."""
-        self._data_ok = False
+        self._corpus = ParticipantCorpus(spec, tell, add_event)
         self._may_build = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -174,60 +164,21 @@ class ShardSupervisor:
             self.list_snapshots()
         if self._spec.is_newcomer and self._spec.trains:
             self._allow_building()
-            await self._open_tokens()
-            if self._data_ok and self._built is not None:
-                self._tell(events.TokensReadable(reads_tokens=self._reader is not None))
+            await self._corpus.open()
+            if self._corpus.is_usable and self._built is not None:
+                self._tell(events.TokensReadable(reads_tokens=self._corpus.reads_ahead))
             return
-        is_lacking = not await self._open_tokens()
-        self._data_ok |= not self._spec.trains  # it has all that this run needs
+        is_lacking = not await self._corpus.open()
+        self._corpus.is_usable |= not self._spec.trains  # it has all that this run needs
         self._allow_building()
         if is_lacking and getattr(self._spec.tokens, "may_arrive", False):
-            self._tasks.add(waiting := asyncio.create_task(self._await_tokens()))
+            self._tasks.add(waiting := asyncio.create_task(self._corpus.await_arrival()))
             waiting.add_done_callback(self._tasks.discard)
 
     def _allow_building(self) -> None:
         self._may_build = True
         if self._spec.stage.assigned:
             self.start()
-
-    async def _await_tokens(self) -> None:
-        while not await self._open_tokens():  # noqa: ASYNC110 - another process writes them
-            await asyncio.sleep(TOKENS_AGAIN_S)
-        if self._data_ok:
-            self._tell(events.TokensReadable())
-
-    async def _open_tokens(self) -> bool:
-        """Return False if this site has no corpus. One that cannot be used is reported."""
-        try:
-            tokens = await asyncio.to_thread(self._spec.tokens) if self._spec.trains else None
-            self._source = tokens
-            self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
-            self._follow_steering()
-            if tokens is not None and not self._data_ok:
-                self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
-        except ValueError as error:
-            self._add_event(CorpusUnreadable(self._spec.name, str(error)))
-            return True
-        return tokens is not None
-
-    def _follow_steering(self) -> None:
-        """Read the samples of the newest settings from now on. What was read ahead is dropped."""
-        spec = self._spec
-        tokens = self._source
-        train = self._steering.newest.train
-        if tokens is not None and self._steering:
-            tokens = cast("SteerableOpener", spec.tokens).steered(tokens, self._steering)
-        first = spec.checkpoint.first_commit
-        self._samples = None if tokens is None else StepSamples(tokens, train, spec.codec_steps, first)
-        old_reader = self._reader
-        if old_reader is not None:
-            old_reader.close()
-        if getattr(tokens, "may_wait", False) or (tokens is not None and self._steering):
-            in_flight = train.max_in_flight or spec.layout.stages
-            kept = 4 * (train.num_microbatches + train.validation_microbatches + in_flight)
-            self._reader = TokenReader(self._tensors, self._tell, kept)
-        if old_reader is not None and old_reader.is_failing and self._data_ok:
-            self._tell(events.TokensReadable())
 
     @property
     def stage(self) -> StageSpec:
@@ -237,7 +188,7 @@ class ShardSupervisor:
     @property
     def source(self) -> TokenSource | None:
         """The run's samples, once they are open."""
-        return self._source
+        return self._corpus.source
 
     @property
     def inventory(self) -> tuple[TensorSlice, ...]:
@@ -289,13 +240,13 @@ class ShardSupervisor:
                 events.ShardsReady(
                     built.parameter_hash,
                     built.parameters,
-                    self._data_ok and not (self._reader and self._reader.is_failing),
+                    self._corpus.is_readable,
                     built.gradient_length,
                     built.state_length,
                     prepared.initial,
                     prepared.fetched,
                     self._describe(built.devices),
-                    reads_tokens=self._reader is not None,
+                    reads_tokens=self._corpus.reads_ahead,
                     endpoint=built.endpoint,
                     why_no_endpoint=built.why_no_endpoint,
                 )
@@ -412,8 +363,7 @@ class ShardSupervisor:
         self._closed = True
         for task in list(self._tasks):
             task.cancel()
-        if self._reader is not None:
-            self._reader.close()
+        self._corpus.close()
         if self._group is not None:
             self._group.close()
             self._group = None
@@ -432,8 +382,8 @@ class ShardSupervisor:
             return
         self._profiler.begin(averaging=False, step=job.step)
         running = group.run(dataclasses.replace(job, payload=()), self.resolve(job.payload))
-        steering = self._steering  # a skip may give the step other samples before the job has ended
-        samples = self._samples if self._data_ok else None
+        steering = self._corpus.steering  # a skip may give the step other samples before the job has ended
+        samples = self._corpus.samples if self._corpus.is_usable else None
 
         async def finish() -> None:
             with self._profiler.working(), self._reporting_part(group, job.step, job):
@@ -532,9 +482,8 @@ class ShardSupervisor:
 
     def execute(self, operation: Operation) -> None:
         """Start an operation; an event answers it, see `effects`."""
-        if isinstance(operation, effects.Steer) and operation.changes != self._steering.changes:
-            self._steering = self._steering.after(operation.changes)
-            self._follow_steering()
+        if isinstance(operation, effects.Steer):
+            self._corpus.steer(operation.changes)
         group = self._ready_group
         if group is None:
             return
@@ -662,21 +611,15 @@ class ShardSupervisor:
         `ChunkOf` is read from its source.
         """
         if isinstance(payload, TokensOf):
-            tensors = self._reader.tensors(payload) if self._reader else self._tensors(payload)
-            return trimmed(tensors)
+            return self._corpus.tensors(payload)
         if isinstance(payload, ChunkOf):
             return (payload.source.read(payload.chunk),)
         return payload
 
     def read_tokens(self, tokens: TokensOf) -> None:
         """Read a microbatch beside the event loop; see `effects.ReadTokens`."""
-        if self._reader is not None and not self._closed:
-            self._spawn(self._reader.read(tokens), self._number - 1)
-
-    def _tensors(self, tokens: TokensOf) -> tuple[Array, ...]:
-        assert self._samples is not None, "only participants that can read the corpus are asked for tokens"
-        dtype = token_dtype(self._spec.model.vocab_size)
-        return self._samples.tensors(tokens.step, tokens.index, tokens.purpose, dtype)
+        if self._corpus.reads_ahead and not self._closed:
+            self._spawn(self._corpus.read_ahead(tokens), self._number - 1)
 
     # Tests and fault injection
 

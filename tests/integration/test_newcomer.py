@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.shards.supervisor import ShardSupervisor
+from actors.shards.corpus import ParticipantCorpus
 from tests.integration.helpers import assert_trained, event_texts
 from tests.worlds.runtime.numpy_model import base_spec
 from tests.worlds.runtime.world import RuntimeWorld
@@ -47,14 +47,14 @@ def test_it_works_in_the_step_in_which_it_arrives(stages):
 
 
 def test_it_works_before_it_has_opened_the_corpus_and_reads_it_afterwards(monkeypatch):
-    open_tokens = ShardSupervisor._open_tokens
+    open_tokens = ParticipantCorpus.open
 
-    async def slowly(supervisor):
-        while supervisor._spec.is_newcomer and 2 not in world.invariants.steps:  # noqa: ASYNC110
+    async def slowly(corpus):
+        while corpus._spec.is_newcomer and 2 not in world.invariants.steps:  # noqa: ASYNC110
             await asyncio.sleep(0.7)
-        return await open_tokens(supervisor)
+        return await open_tokens(corpus)
 
-    monkeypatch.setattr(ShardSupervisor, "_open_tokens", slowly)
+    monkeypatch.setattr(ParticipantCorpus, "open", slowly)
     with OwnCluster(1, steps=6) as world:
         world.arrive_as_step_begins(1)
         world.settle(600)
