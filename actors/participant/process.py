@@ -18,6 +18,7 @@ from typing import Any
 
 import ray
 
+from actors.faults.inject import injector_for
 from actors.faults.log import FaultLog
 from actors.interface.direct_links import has_direct_links
 from actors.interface.errors import CannotStartError
@@ -321,6 +322,7 @@ class ParticipantProcess:
             crypto,
             self._log,
             make_shards,
+            make_faults=injector_for,
             broken=self._restart,
             capacity=capacity,
             machine=_machine_id(),

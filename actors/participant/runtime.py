@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from actors.faults.hook import FaultHook, FaultVictim
-from actors.faults.inject import injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
 from actors.interface.spec import ParticipantSpec, step_setup
@@ -139,7 +138,7 @@ class ParticipantRuntime:
         make_shards: MakeShards,
         clock: Clock = SYSTEM_CLOCK,
         rng: random.Random | None = None,
-        make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook | None] = injector_for,
+        make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook | None] = lambda spec, victim: None,
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
         machine: str = "",

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.pipeline.member_reports import CountedMicrobatches
+from actors.steps.pipeline.counted_microbatches import CountedMicrobatches
 from actors.steps.shared import effects
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig

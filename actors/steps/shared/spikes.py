@@ -63,7 +63,7 @@ class LossHistory:
         """Return the median of the next round's losses and the usual loss, if that is a spike; else None.
 
         A few bad steps of one replica do little to the round's average, and are not worth a rollback. Later in a run,
-        fewer than `FEWEST` losses still show a divergence. A checkpoint of an earlier release has only one.
+        fewer than `FEWEST` losses still show a divergence.
         """
         known = [loss for _, loss in sorted(self._losses.items())][-KEPT:]
         if not known or not losses:

@@ -14,7 +14,7 @@ own change (its *spread*).
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import combinations
 from typing import Any, ClassVar, Protocol
@@ -41,12 +41,6 @@ SPREADS = 2.0
 FP8_SPREAD = 0.17
 """The least spread of a finding with `consensus.allows_fp8`. A twin with another dtype cannot measure FP8's rounding,
 which has moved the input gradient of a stage of SmolLM2-135M by up to this much."""
-STEPS_APART = 2
-"""In old evidence, a twin's inner steps may differ from the member's by this many, and a quarter."""
-
-# In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size.
-OPPOSITE = (1.8, 2.1)
-ABSURD = 7.0
 
 MARGIN = 2.0
 """An answer has to be this many times as far from the twins as they are from each other."""
@@ -125,22 +119,21 @@ def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFindin
     return whole and finding.answer == digest(answer) and is_signed(proofs, finding.twin, finding)
 
 
-def _is_comparable(answer: SignedAnswer, finding: TwinFinding) -> bool:
-    """Whether member and twin had taken about as many inner steps, or differ by more than inner steps explain."""
-    apart = difference(answer, finding)
-    is_near = abs(finding.inner_steps - answer.inner_steps) <= STEPS_APART + answer.inner_steps // 4
-    return is_near or OPPOSITE[0] < apart < OPPOSITE[1] or apart > ABSURD
+Comparable = Callable[[SignedAnswer, TwinFinding], bool]
+"""Says whether the weights of a member and a twin were so alike that a difference can convict."""
+
+
+def have_equal_weights(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether both have computed with the common weights. Honest replicas drift far apart within a round."""
+    return not is_local(answer, finding)
 
 
 def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> bool:
-    """Whether twins that had come about as far in the round agree with each other, and not with the answer."""
+    """Whether the twins agree with each other, and not with the answer."""
     local = any(is_local(answer, finding) for finding in findings)
     apart = max(distance(first.own, second.own, of_directions=local) for first, second in combinations(findings, 2))
     return all(
-        finding.seed == findings[0].seed
-        and _is_comparable(answer, finding)
-        and differs(answer, finding)
-        and difference(answer, finding) > MARGIN * apart
+        finding.seed == findings[0].seed and differs(answer, finding) and difference(answer, finding) > MARGIN * apart
         for finding in findings
     )
 
@@ -159,12 +152,10 @@ def may_convict(known: Decision, accused: str, accusers: Sequence[str]) -> bool:
     return any(founders) if accused in known.contributors else all(founders)
 
 
-def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recorded: bool = False) -> bool:
-    """Whether evidence convicts a participant after this decision. Only a pardon makes it expire.
-
-    Only results of equal weights convict. Up to version 0.4, those of later local steps did too, so they are accepted
-    in a decision that is `recorded` with the signatures of a quorum.
-    """
+def proves(
+    proofs: DecisionProofs, known: Decision, evidence: Evidence, comparable: Comparable = have_equal_weights
+) -> bool:
+    """Whether evidence convicts a participant after this decision. Only a pardon makes it expire."""
     peer = evidence.peer
     answer = evidence.answer
     if evidence.step_id <= known.pardoned_until(peer):
@@ -190,16 +181,17 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recor
         return all(finding.peer == peer and is_signed(proofs, finding.witness, finding) for finding in evidence.parts)
     if answer.peer != peer:
         return False
-    if not recorded and any(is_local(answer, finding) for finding in evidence.twins):
-        return False
     return (
         is_signed(proofs, peer, answer)
         and all(is_finding(proofs, answer, finding) for finding in evidence.twins)
+        and all(comparable(answer, finding) for finding in evidence.twins)
         and are_conclusive(answer, evidence.twins)
     )
 
 
-def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision, *, recorded: bool = False) -> str:
+def convictions_error(
+    proofs: DecisionProofs, known: Decision, decision: Decision, comparable: Comparable = have_equal_weights
+) -> str:
     """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can. See `proves`."""
     standing = tuple(peer for peer in known.convicted if decision.pardoned_until(peer) <= known.pardoned_until(peer))
     if decision.convicted[: len(standing)] != standing:
@@ -208,7 +200,7 @@ def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decisio
     if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
         return "a conviction needs a decision of its own"
     if new != tuple(evidence.peer for evidence in decision.evidence) or not all(
-        proves(proofs, known, evidence, recorded=recorded) for evidence in decision.evidence
+        proves(proofs, known, evidence, comparable) for evidence in decision.evidence
     ):
         return "its evidence does not prove that work was wrong"
     stays_member = any(decision.view.member(peer) is not None for peer in decision.convicted)

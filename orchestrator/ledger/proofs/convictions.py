@@ -10,6 +10,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.consensus.timeline import step_of
 from actors.steps.shared.verdict import convictions_error, grounds
+from orchestrator.ledger.migrations.local_evidence import were_comparable
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class Convictions:
         if (
             before is not None
             and is_next
-            and (wrong := convictions_error(self._proofs, before, decision, recorded=True))
+            and (wrong := convictions_error(self._proofs, before, decision, were_comparable))
         ):
             return f"decision {decision.slot} is signed, but {wrong}"
         standing = set(decision.convicted)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.steps.pipeline.member_reports import CountedMicrobatches
+from actors.steps.pipeline.counted_microbatches import CountedMicrobatches
 
 STAGES = {"a": 0, "b": 0, "c": 1, "d": 1, "e": 1}
 

@@ -7,7 +7,7 @@ import pytest
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.member.plan_follower import PlanFollower
-from actors.steps.pipeline.member_reports import CountedMicrobatches
+from actors.steps.pipeline.counted_microbatches import CountedMicrobatches
 from actors.steps.rounds.exact_planner import Planner
 from actors.steps.shared.effects import ApplyUpdate
 from tests.actors.steps.traces.player import play

@@ -9,7 +9,7 @@ import pytest
 from actors.run_events.planning import MicrobatchesRepeated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.planned_route import Attempt
-from actors.steps.pipeline.member_reports import StageAttempts
+from actors.steps.pipeline.stage_attempts import StageAttempts
 from actors.steps.shared import arrays, effects
 from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.testing.faults import WorldFault

@@ -155,7 +155,7 @@ def test_applying_a_prepared_average_is_caught(planted: pytest.MonkeyPatch) -> N
 
 
 def test_a_microbatch_that_two_replicas_count_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.pipeline.member_reports import CountedMicrobatches
+    from actors.steps.pipeline.counted_microbatches import CountedMicrobatches
     from actors.steps.rounds import averages
 
     planted.setattr(CountedMicrobatches, "to_reset", lambda self, lateness: set())
@@ -164,7 +164,7 @@ def test_a_microbatch_that_two_replicas_count_is_caught(planted: pytest.MonkeyPa
 
 
 def test_a_lost_microbatch_that_is_not_repeated_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.pipeline.member_reports import CountedMicrobatches
+    from actors.steps.pipeline.counted_microbatches import CountedMicrobatches
     from actors.steps.rounds import averages
 
     right = CountedMicrobatches.missing

@@ -1,0 +1,1 @@
+"""What a reader of the ledger has to know about the decisions of earlier releases."""
