@@ -1,4 +1,10 @@
-"""The leader's phase in which the replicas of each stage average. When all are ready, the commit is proposed."""
+"""The leader's phase in which the replicas of each stage average. When all are ready, the commit is proposed.
+
+The leader enters it once the round's microbatches are counted, and sends `StartAveraging`. It then collects each
+member's `ReadyToCommit`. If the reports agree, it moves on to the vote. Otherwise it *breaks off*: it gives up this
+average, excludes the members at fault, and returns to the work phase. `exact_phases.py` completes this base class. Each
+method handles one event and returns the next phase, so `return self.name` means that the phase goes on.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ class BaseAveragePhase(Phase):
     def __init__(self, slot: LedSlot) -> None:
         super().__init__(slot)
         self._looked_at = self._context.now
-        """When newcomers last had their turn."""
+        """When requests to join, move or leave were last considered."""
 
     def enter(self) -> LeaderPhase:
         """Order the replicas to average."""
@@ -36,7 +42,9 @@ class BaseAveragePhase(Phase):
         context.timeouts.done(context.now, ("done",), 4)
         planner = self._slot.planner
         order = self._slot.averaging.begin(broadcast.next(), planner.round.begun)
-        broadcast.send_order(replace(order, validated=losses) if (losses := planner.unannounced_losses) else order)
+        if losses := planner.unannounced_losses:
+            order = replace(order, validated=losses)
+        broadcast.send_order(order)
         text = f"step {context.step}: not all members reported their stage's average"
         context.timeouts.start(context.now, ("prepared",), "prepared", text, 3)
         return self.name
@@ -54,14 +62,20 @@ class BaseAveragePhase(Phase):
         return LeaderPhase.VOTE if slot.propose_view_change(averaging=True) else self.name
 
     def requested(self) -> LeaderPhase:
-        """Newcomers need not wait for a long average that outlasts their decision. Rare turns let it commit."""
+        """Consider a request to join, move or leave, if the average can resume after the change of view.
+
+        So newcomers need not wait for a long average. That happens at most once per shortest timeout, so that the
+        average still gets to commit.
+        """
         context = self._context
         if self._slot.saves_for_leaver:
             return self._break_off("a stage's last replica has to be saved")
         if not self._slot.averaging.can_resume or context.now < self._looked_at + context.setup.min_timeout_s:
             return self.name
         self._looked_at = context.now
-        return LeaderPhase.VOTE if context.has_quorum and self._slot.propose_view_change(averaging=False) else self.name
+        if context.has_quorum and self._slot.propose_view_change(averaging=False):
+            return LeaderPhase.VOTE
+        return self.name
 
     def peers_changed(self, lost: list[str]) -> LeaderPhase:
         """Break off if a member is lost."""

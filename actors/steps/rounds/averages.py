@@ -1,4 +1,10 @@
-"""The leader's view of averaging: who is ready to commit, who stalls the round, and what follows when all are ready."""
+"""The leader's bookkeeping of an average: who is ready to commit, and what follows when all are.
+
+The average phase calls `begin` for the order, `add` for each member's `ReadyToCommit`, and `outcome` once all have
+come. If the replicas of every stage report the same average, the outcome is the commit to propose. Otherwise the
+average is repeated, in the end without the members that contradict the others. In this file a *round* is one such try
+at averaging, of which a slot may need several.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +106,7 @@ class RoundAverages(ABC):
 
     @abstractmethod
     def give_up(self) -> None:
-        """The averages of this order are wrong."""
+        """Note that the averages of this order are wrong, so that none of their chunks is kept."""
 
     def stop(self) -> None:
         """End the round."""
@@ -137,6 +143,7 @@ class RoundAverages(ABC):
         return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
 
     def _learn_uplink(self, sender: str, message: ReadyToCommit) -> None:
+        """Record the sender's uplink from its report. An idle contributor has sent too little to measure it."""
         idle = () if self._order and self._order.work.get(sender) else self._context.decision.contributors
         self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s}, idle)
 
@@ -161,8 +168,8 @@ class RoundAverages(ABC):
         order = self._order
         reports = self.reports
         assert order is not None
-        if odd := dissenters(order, reports, context.decision.contributors):
-            return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
+        if dissenting := dissenters(order, reports, context.decision.contributors):
+            return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(dissenting)})
         wrong = disagreement(context, order, reports, closing=closing)
         norm = math.sqrt(sum(reports[group[0]].sum_of_squares for group in order.groups.values()))
         diverged = not wrong and not math.isfinite(norm)
@@ -208,18 +215,23 @@ class RoundAverages(ABC):
         return self._context.mesh.seated(group, weights)
 
     def _unsigned(self, order: StartAveraging) -> list[str]:
-        found = []
+        """Return the replicas whose reports lack a valid signature of their average."""
+        unsigned = []
         for group in order.groups.values():
             for peer in group:
                 report = self.reports[peer]
-                found_here = (report.average_hash, report.sum_of_squares)
-                said = statement_of(self._context, peer, found_here, group, order.work, order.length)
-                if not has_signed(self._context, peer, said, report.signed, 0.0):
-                    found.append(peer)
-        return found
+                average = (report.average_hash, report.sum_of_squares)
+                statement = statement_of(self._context, peer, average, group, order.work, order.length)
+                if not has_signed(self._context, peer, statement, report.signed, 0.0):
+                    unsigned.append(peer)
+        return unsigned
 
     def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
-        """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
+        """Return the outcome of reports that do not match: average again, perhaps without some members.
+
+        Replicas that signed sums prove wrong are left out at once. After more than `MAX_MISMATCHES`, the minority of
+        each stage is left out, or else an open run's contributors. If there is nobody to leave out, the run fails.
+        """
         self._wrong += 1
         left_out = disproved(self._context.proofs, order, self.reports, seated=self._seated)
         if left_out or self._wrong <= MAX_MISMATCHES:
@@ -234,7 +246,7 @@ class RoundAverages(ABC):
             suspects = sorted(contributors.intersection(self.reports))
             left_out = dict.fromkeys(suspects, "its stage has no usable average with its contributors")
         hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
-        disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
+        disputed = tuple(stage for stage, stage_hashes in hashes.items() if len(stage_hashes) > 1)
         return AveragingOutcome(
             error=error, fatal=not left_out, diverged=diverged, contradicting=left_out, disputed=disputed, fault=fault
         )

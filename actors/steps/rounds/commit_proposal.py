@@ -118,12 +118,12 @@ def step_decision(
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
     """Return the valid receipts, by number of the member that has signed."""
-    given = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
+    receipts = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
     stages = {member.peer_id: member.stage for member in context.view.members}
-    signers = set(given)
+    signers = set(receipts)
     if context.mesh.rules.verifies_receipts:
-        signers = context.proofs.signers(order.slot, order.work, stages, given, flows=bool(order.gaps))
-    return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
+        signers = context.proofs.signers(order.slot, order.work, stages, receipts, flows=bool(order.gaps))
+    return {number: receipts[peer] for number, peer in enumerate(stages) if peer in signers}
 
 
 def dissenters(
@@ -225,7 +225,7 @@ def commit_record(
         boundary.update(report.traffic.boundary)
     return CommitRecord(
         step=context.step,
-        commit=context.step + is_training_step,  # a closing step makes no new commit
+        commit=context.step + 1 if is_training_step else context.step,  # a closing step makes no new commit
         loss=_mean(losses),
         grad_norm=norm if is_training_step else None,
         clip_factor=step_clip_factor(context, norm),

@@ -1,4 +1,10 @@
-"""A member's part of an order. It does not grow with the mesh, but for a bit for each member that is left out."""
+"""Cuts the leader's orders into one small part for each member, and reads such parts.
+
+A whole `Plan` or `StartAveraging` grows with the mesh, and would go to every member. In a large run, the leader
+therefore sends a *cut* order, which has only what concerns its receiver. It grows only by a bit for each member that is
+left out. The leader calls `cut_plan` and `cut_averaging`. A member calls `routes_of`, `workers_of` and `with_group`,
+which accept whole orders too. A *row* is one microbatch's route, as in `RouteTable`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ Rows = dict[int, tuple[int, ...]]
 
 
 def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
-    """Return what gives each member the rows of the microbatches that begin at it, pass it or are held by it."""
+    """Return a function that cuts a plan for a member: to the microbatches that begin at it, pass it or it holds."""
     whole = plan.routes
     stages = 1 + max(member.stage for member in view.members)
     places = dict[tuple[int, ...], int]()
@@ -50,20 +56,20 @@ def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
 
 
 def _row_format(replicas: int) -> str:
-    """Microbatch, place of its plan, origin and replicas, with the holders among them."""
+    """Return the `struct` format of a row: microbatch, index of its plan, origin, and replicas with any holders."""
     return f"<IH{1 + replicas}h"
 
 
 def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[bytes]]:
     """Return number of a member -> its rows. `places` gets the plans that they name."""
-    found: dict[int, list[bytes]] = {}
+    by_member: dict[int, list[bytes]] = {}
     for index, row in rows.items():
         place = places.setdefault(row[:ORIGIN], len(places))
         members = row[ORIGIN:]
         packed = struct.pack(_row_format(len(members) - 1), index, place, *members)
         for number in set(members):
-            found.setdefault(number, []).append(packed)
-    return found
+            by_member.setdefault(number, []).append(packed)
+    return by_member
 
 
 def routes_of(plan: Plan, stages: int) -> RouteTable:
@@ -73,8 +79,8 @@ def routes_of(plan: Plan, stages: int) -> RouteTable:
 
     def unpacked(data: bytes, replicas: int = stages) -> Rows:
         form = struct.Struct(_row_format(replicas))
-        found = form.iter_unpack(data[: len(data) - len(data) % form.size])
-        return {row[0]: rows.plans[row[1]] + row[2:] for row in found if row[1] < len(rows.plans)}
+        packed_rows = form.iter_unpack(data[: len(data) - len(data) % form.size])
+        return {row[0]: rows.plans[row[1]] + row[2:] for row in packed_rows if row[1] < len(rows.plans)}
 
     train = unpacked(rows.train) | unpacked(rows.repeats, 2 * stages)
     return replace(plan.routes, train=train, validate=unpacked(rows.validate))
@@ -91,11 +97,13 @@ def workers_of(view: CommittedView, plan: Plan) -> frozenset[str]:
 def cut_averaging(
     view: CommittedView, order: StartAveraging, contributors: Collection[str] = ()
 ) -> Callable[[Voter], StartAveraging]:
-    """Return what gives each member the group of its stage, and its own microbatches."""
+    """Return a function that cuts an order for a member: to the group of its stage, and its own microbatches."""
     absent = {}
     for stage, group in order.groups.items():
         present = frozenset(group)
-        absent[stage] = to_bitmap([n for n, one in enumerate(view.replicas(stage)) if one.peer_id not in present])
+        absent[stage] = to_bitmap(
+            [place for place, replica in enumerate(view.replicas(stage)) if replica.peer_id not in present]
+        )
 
     def part(member: Voter) -> StartAveraging:
         peer = member.peer_id
@@ -118,7 +126,10 @@ def cut_averaging(
 
 
 def _cut_flow(flow: FlowAverage, stage: int, *, is_founder: bool) -> FlowAverage:
-    """A receipt is about the neighbouring stages; that of the last stage about all."""
+    """Cut the order of a flowing round for one stage, keeping the gaps of the stages that its receipts cover.
+
+    A receipt covers the neighbouring stages, and that of the last stage covers all.
+    """
     is_last = stage == max(flow.parts)
     gaps = {other: gap for other, gap in flow.gaps.items() if is_last or abs(other - stage) == 1}
     return FlowAverage({stage: flow.parts[stage]}, gaps, flow.sketch_seed if is_founder else 0)
@@ -130,4 +141,5 @@ def with_group(view: CommittedView, stage: int, order: StartAveraging) -> StartA
         return order
     replicas = view.replicas(stage)
     absent = int.from_bytes(order.absent[: len(replicas) // 8 + 1], "little")
-    return replace(order, groups={stage: tuple(one.peer_id for n, one in enumerate(replicas) if not absent >> n & 1)})
+    group = tuple(replica.peer_id for place, replica in enumerate(replicas) if not absent >> place & 1)
+    return replace(order, groups={stage: group})

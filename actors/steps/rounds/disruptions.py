@@ -1,7 +1,9 @@
-"""If voters may lie: members whose messages make the leader plan again and again are excluded from the step.
+"""Excludes from the step a member whose messages make the leader plan again and again.
 
-Each such message could be true, so they are counted. Among friends, all of them are believed. In an open run, those
-of contributors are counted, and each exclusion enters the record of faults.
+A *disruption* is a message that forces a new plan, such as a complaint that a microbatch is late. Each one could be
+true, but a liar could stall the run with them. So the leader counts them for each member that may lie: all members if
+voters may lie, and an open run's contributors. In an open run, each exclusion also enters the record of faults. Among
+trusted members, all such messages are believed.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ MAX_DISRUPTIONS = 12
 """The most disruptions of one member in one step. With fewer, honest members are excluded on bad links; more let a liar
 waste time."""
 FALSE_COMPLETION = 4
-"""Disruptions that it counts for. So a member that reports one is excluded before those that correct it."""
+"""The disruptions that a false report of a completed microbatch counts for. So its sender is excluded before the
+members that correct it."""
 
 
 class Disruptions:
@@ -42,23 +45,23 @@ class Disruptions:
         """Microbatch -> who has reported it done last, and on which route."""
 
     def begin_step(self) -> None:
-        """Another step of the round begins, in which honest members may again have bad luck."""
+        """Reset the counts for another step of the round, in which honest members may again have bad luck."""
         self._counts.clear()
 
     def count(self, peer: str, times: int = 1) -> None:
-        """A member forces a new plan."""
+        """Count a member's disruption, and exclude the member if it has caused too many."""
         self._counts[peer] += times
         too_often = self._may_lie(peer) and self._counts[peer] >= MAX_DISRUPTIONS
         if (too_often or not self._context.trust.is_heard(peer)) and peer not in self._member_reports.excluded:
             self._exclude(peer, "its reports keep forcing new plans")
 
     def count_report(self, peer: str) -> None:
-        """A member's report forces a new plan. If it was asked for, that counts against those who had named it."""
+        """Count a report that forces a new plan. If it was asked for, it counts against those who named its sender."""
         for cause in self._member_reports.reachability.causes_of(peer):
             self.count(cause)
 
     def miscounted(self, peer: str, missing: Iterable[int]) -> None:
-        """A member has counted other microbatches than the leader was told; it lacks `missing`."""
+        """Count that a member lacks the microbatches `missing`, against it and against those who reported them done."""
         self.count(peer)
         keys = {(Purpose.TRAIN, index) for index in missing} & self._completed.keys()
         reporters = sorted({self._completed[key][0] for key in keys})
@@ -89,9 +92,9 @@ class Disruptions:
         return True
 
     def overdue(self, peers: Iterable[str]) -> None:
-        """Deal with late workers, which may hold up the step.
+        """If voters may lie, exclude late workers that say they cannot reach others, so that these get their turn.
 
-        One that has displaced another replica changes places with it.
+        That applies only in a stage of which another replica is left out as unreachable.
         """
         reports = self._member_reports
         waiting = {reports.stage_of(peer) for peer in reports.disconnected} if self._context.view.tolerated else set()

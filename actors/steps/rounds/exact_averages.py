@@ -1,4 +1,9 @@
-"""The leader's view of the averages of an exact round, which need every microbatch."""
+"""The leader's bookkeeping of the averages of an *exact* round, in which every microbatch must be counted.
+
+`begin` builds the order: which replicas of each stage average, and what each must have counted. The other methods
+decide whom to blame when an average stalls. In a large mesh, an interrupted average is resumed with the chunks that are
+already finished; each try at it is an `Attempt`.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +49,9 @@ class AveragingRounds(RoundAverages):
                 Attempt(place, length, 0),
                 weigh=self._weights,
             )
-            groups = {stage: one.group for stage, one in chosen.items()}
-            weights = {stage: one.weights for stage, one in chosen.items()}
-            attempts = {stage: one.attempt for stage, one in chosen.items()}
+            groups = {stage: choice.group for stage, choice in chosen.items()}
+            weights = {stage: choice.weights for stage, choice in chosen.items()}
+            attempts = {stage: choice.attempt for stage, choice in chosen.items()}
         else:
             member_reports.attempts.give_up(place)
             weights = {stage: self._weights(group) for stage, group in groups.items()}
@@ -56,7 +61,7 @@ class AveragingRounds(RoundAverages):
         self._counted_at = context.now
         self._advancing = set()
         self._order = StartAveraging(*place, context.step, groups, counted, self._wrong > 0, attempts=attempts)
-        if unequal := {stage: found for stage, found in weights.items() if found}:
+        if unequal := {stage: stage_weights for stage, stage_weights in weights.items() if stage_weights}:
             self._order = replace(self._order, weights=unequal)
         size = context.setup.num_microbatches
         if context.packs_work(len(workers) * (length * size // 8 + 1)):
@@ -94,7 +99,7 @@ class AveragingRounds(RoundAverages):
         return worst if self.stalls_too_often(worst) else ""
 
     def not_ready(self) -> list[str]:
-        """The round has timed out: return the members that are not ready."""
+        """Return the members that are not ready after a timeout, and count that as a stall of each."""
         groups = self._order.groups.values() if self._order is not None else ()
         late = [peer for group in groups for peer in group if peer not in self.reports]
         self._stuck.update(late)
@@ -107,6 +112,6 @@ class AveragingRounds(RoundAverages):
         return self._stuck[peer] >= MAX_STALLS
 
     def _completed(self, decision: Decision) -> Decision:
-        """Return the commit with what only the attempts can tell: both sides of a boundary need the same sums."""
+        """Keep the codecs from learning if resumed attempts have mixed the sums, which must match across a boundary."""
         is_mixed = self.can_resume and self._member_reports.attempts.is_mixed
         return replace(decision, codec_learns=False) if is_mixed else decision

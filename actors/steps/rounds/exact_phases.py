@@ -89,11 +89,13 @@ class WorkPhase(BaseWorkPhase):
         if not rules.change_window:  # otherwise it is done once, when the window closes
             slot.exclude_unreachable()
         after = reports.counted.counted.get(sender)
-        if not was_reset and (before or {}).keys() - (after or {}).keys():
+        indices_before = (before or {}).keys()
+        indices_after = (after or {}).keys()
+        if not was_reset and indices_before - indices_after:
             self._context.trust.enter_fault(sender, Fault.UNFINISHED)
         # If origins hold back what is done, a report may name microbatches of the plan before the leader hears of them.
-        has_only_added = rules.report_delay > 0 and (before or {}).keys() <= (after or {}).keys()
-        as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
+        has_only_added = rules.report_delay > 0 and indices_before <= indices_after
+        as_planned = has_only_added and slot.planner.follows_plan(sender, indices_after - (before or {}))
         is_same = before == after or (before and after and before.keys() == after.keys())  # a loss may be NaN
         is_out = sender in reports.excluded and sender in self._context.decision.contributors
         if not is_out and (known != reports.known_of(sender) or not (is_same or as_planned)):
@@ -148,6 +150,7 @@ class WorkPhase(BaseWorkPhase):
         return self._advance() if self._is_settled and self._slot.planner.planned else self._plan_again()
 
     def _plan_again(self) -> LeaderPhase:
+        """Plan again: at once, or together with the other changes within `MeshRules.change_window`."""
         return self.consider_soon() if self._context.mesh.rules.change_window else self._advance()
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:

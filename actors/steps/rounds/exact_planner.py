@@ -179,11 +179,9 @@ class Planner(RoundPlanner):
         for peer in segment:
             stage = self._active[reports.stage_of(peer) or 0]
             other_speeds.append(sum(speeds.of(other) for other in stage if other != peer and other not in late))
-        return (
-            float(all(other_speeds))
-            if len(segment) > 1
-            else other_speeds[0] / (other_speeds[0] + speeds.of(segment[0]))
-        )
+        if len(segment) > 1:  # a link
+            return float(all(other_speeds))
+        return other_speeds[0] / (other_speeds[0] + speeds.of(segment[0]))
 
     @property
     def lateness(self) -> Counter[str]:
@@ -198,9 +196,9 @@ class Planner(RoundPlanner):
             return
         seconds = context.now - straggler.since
         match straggler.segment:
-            case (one, other):
+            case (sender, receiver):
                 avoided = context.speeds.avoided_links(context.step)
-                context.speeds.slow_links = (*avoided, SlowLink((one, other), context.step))
+                context.speeds.slow_links = (*avoided, SlowLink((sender, receiver), context.step))
             case (worker,):
                 highest = (straggler.returned + 1) * context.setup.tokens_per_microbatch / seconds
                 self._slow_workers[worker] = STRAGGLER_SPEED * highest
@@ -265,9 +263,10 @@ class Planner(RoundPlanner):
             context.notify(CountedTwice(self.step, context.named(peer)))
 
     def stalled(self) -> None:
-        """No microbatch was completed in time, so all start again, on other routes if possible."""
+        """Start all open microbatches again, on other routes if possible, because none was completed in time."""
         self._stalls += 1
-        self.planned, excused = False, self.round.excuses()
+        self.planned = False
+        excused = self.round.excuses()
         if not excused:
             self._enter_stall()
         for key, route in self._context.plan.routes.items():
@@ -276,7 +275,7 @@ class Planner(RoundPlanner):
                 self._overdue.add(key)
 
     def _enter_stall(self) -> None:
-        """If all lost microbatches begin at one contributor, it has not sent them, or has not complained."""
+        """Blame the origin if all lost microbatches begin at the same one: it has not sent them, or not complained."""
         context = self._context
         origins = {route.origin for key, route in context.plan.routes.items() if key in self._open}
         if len(origins) == 1:
@@ -406,7 +405,9 @@ class Planner(RoundPlanner):
         """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
         context = self._context
         links = dict[str, set[str]]()
-        for link in context.speeds.avoided_links(context.step) if self._member_reports.resets <= MAX_RESETS else ():
+        if self._member_reports.resets > MAX_RESETS:
+            return links
+        for link in context.speeds.avoided_links(context.step):
             links.setdefault(link.ends[0], set()).add(link.ends[1])
         return links
 
@@ -418,7 +419,7 @@ class Planner(RoundPlanner):
             and self._finished.get(key) != route.plan
             and able.issuperset((*members, *route.counting))
             and self._member_reports.reports[route.origin].data_ok
-            and all(connected(one, other, unreachable) for one, other in pairwise(members))
+            and all(connected(sender, receiver, unreachable) for sender, receiver in pairwise(members))
         )
 
     def _holders(self, key: Key) -> Route:
@@ -447,15 +448,16 @@ def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> s
     its microbatch, but the microbatch does not come back on it.
     """
     ours = (context.paxos.slot, context.paxos.promised)
-    earlier = {
-        peer: report for peer, report in reports.items() if report.last_plan[:2] < ours
-    }  # else no plan could replace it
+    # Only plans of earlier ballots count, since no plan of this leader could replace a later one.
+    earlier = {peer: report for peer, report in reports.items() if report.last_plan[:2] < ours}
     newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
     if newest is None:
         return set()
     if not context.cuts_orders:
         context.adopt_plan(newest.last_plan, newest.routes)
         return set()
+    # With cut orders, each member has only its own rows. A row begins with its plan's number, so the largest is the
+    # newest.
     rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
     for report in earlier.values():
         for purpose, merged in rows.items():
@@ -471,7 +473,8 @@ def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> s
         for index, row in sorted(rows[Purpose.TRAIN].items())
         if index // size == first // size or is_rerouted(row, stages)
     }
-    context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
+    number = max(newest.last_plan, context.plan.last_plan)
+    context.plan.last_plan = (0, 0, 0)  # `adopt_plan` takes only a plan that is newer
     context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
     return {
         (purpose, index)

@@ -1,4 +1,7 @@
-"""A replica's speed and credit in an exact round.
+"""Measures a replica's speed in an exact round, and says for which work the replica gets credit.
+
+An *exact* round drops no microbatch. `StageWorker` calls these methods as jobs finish. The speed is the counted tokens
+over the time of the busiest resource (shards, uplink or downlink), and the leader divides the next step's work by it.
 
 A microbatch whose route changes starts again at its origin. A stage that has counted it computes it again, but does
 not count it again. In a large round, any replica can compute it in that one's place; see `PlannedRoute.holders`.
@@ -33,7 +36,7 @@ class ExactWork(RoundWork):
         """On the last stage, what the leader was told of each validation microbatch."""
 
     def after_plan(self) -> None:
-        """A leader misses results during a vote, and a new one has none."""
+        """Send the validation losses again, because a leader misses results during a vote, and a new one has none."""
         context = self._context
         for index, done in self._validated.items():
             if done.step_id == context.step_id and context.plan.routes.get((Purpose.VALIDATE, index)) == done.route:
@@ -48,7 +51,7 @@ class ExactWork(RoundWork):
             context.send(context.leader.peer_id, done)
 
     def credited_work(self, order: StartAveraging) -> Work | None:
-        """All work gets credit."""
+        """Return all that this replica has counted, since an exact round credits all work."""
         return self._worker.seen_work()
 
     def awaits_plan(self, message: Forward) -> bool:
@@ -73,7 +76,10 @@ class ExactWork(RoundWork):
             self._worker.tokens_per_s = self._tokens / max(self._busy, self._uploading, self._downloading)
 
     def fade_speed(self, *, has_worked: bool) -> None:
-        """A replica without work is assumed to be a little faster each step, so that it is measured again."""
+        """Halve the weight of earlier measurements.
+
+        A replica without work is assumed to be a little faster each step, so that it gets work and is measured again.
+        """
         if not has_worked:
             self._worker.tokens_per_s *= PROBE_GROWTH
         self._tokens //= 2
@@ -82,7 +88,7 @@ class ExactWork(RoundWork):
         self._downloading /= 2
 
     def slowed_to(self, tokens_per_s: float) -> None:
-        """The leader estimates that this replica has become so slow; 0 says nothing. Forget faster times.
+        """Take the leader's estimate that this replica has become this slow, and forget faster times. 0 is ignored.
 
         The replica cannot measure that itself: the microbatches that are slow are taken from it before they are done.
         """

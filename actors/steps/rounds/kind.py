@@ -1,4 +1,10 @@
-"""The kinds of round: all that differs between them, the exact kind, and the choice of the one under way."""
+"""The interface for all that differs between kinds of round, and the choice of the kind under way.
+
+An *exact* round counts every microbatch, and repeats lost work. An open run adds *flowing* rounds, which drop it. The
+leader, the stage's worker and the averaging do not ask which kind it is: they get their planner, phases and rules from
+the current `RoundKind`. A *twin* is a replica that recomputes another one's pass to check it, and the *common weights*
+are those of the last commit, before any inner (local) step.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""What a leader keeps while it leads one slot: reports, plans, averaging rounds, orders, and why it pauses."""
+"""The state that a leader keeps while it leads one slot, and the way in which it sends its orders.
+
+`LedSlot` is shared by the leader's phases (`phases.py`). It has the members' reports, the planner, the averages, and
+the reason for a pause. It also excludes members from the step, and decides when the leader should step down.
+`LeaderBroadcast` sends the *orders* (`Prepare`, `Plan`, `StartAveraging`, `Accept`), and repeats the last one for
+members that have missed it. A *cut* order has only its receiver's part; see `cut_orders.py`.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +56,7 @@ class LeaderBroadcast:
         self.averages: dict[str, SignedSum] = {}
         """If voters may lie: what the holders of the proposed commit have signed."""
         self.elected: Prepare | None = None
-        """With the promises of a committee's quorum, once they are here."""
+        """The `Prepare` with the promises of a committee's quorum, once they are here."""
         self.answered: set[str] = set()
         """Members that have answered `Prepare`."""
 
@@ -88,13 +94,14 @@ class LeaderBroadcast:
         self._context.send(member.peer_id, self.order if self._part is None or is_whole else self._part(member))
 
     def _is_for_voters(self, order: object) -> bool:
+        """Whether an order goes only to the committee: an `Accept`, or a `Prepare` that has yet to win its quorum."""
         paxos = self._context.paxos
         if isinstance(order, Prepare):
             return order.mandate is None and paxos.needs_mandate(order.ballot)
         return isinstance(order, Accept) and bool(paxos.view.committee)
 
     def announce_election(self) -> None:
-        """A quorum has promised: show that to the members without a vote, if needed, and ask for their reports."""
+        """After a quorum has promised, show that to the members without a vote if needed, and ask for their reports."""
         context = self._context
         proposer = self._context.paxos.proposer
         if proposer is not None and isinstance(self.order, Prepare) and self._is_for_voters(self.order):
@@ -134,9 +141,10 @@ class LeaderBroadcast:
         if context.view.committee and not is_candidate:
             context.send_members(Heartbeat(self.order.slot, self.order.ballot, 0, wants_reports=False))
             waiting = context.view.peers & context.peers.reachable - self.answered
-            for peer in sorted(waiting) if isinstance(self.order, Prepare) else ():
-                if not context.view.has_vote(peer):
-                    context.send(peer, self.order)
+            if isinstance(self.order, Prepare):
+                for peer in sorted(waiting):
+                    if not context.view.has_vote(peer):
+                        context.send(peer, self.order)
         return True
 
     def heartbeat(self, *, wants_reports: bool, steps_down: bool) -> None:
@@ -330,7 +338,7 @@ class LedSlot:
         context.notify(MemberExcluded(context.step, context.named(peer), why))
 
     def propose_view_change(self, *, averaging: bool) -> bool:
-        """Whether a change of view or stages is due, which is then the slot's proposal."""
+        """Make a change of view or stages the slot's proposal if one is due, and return whether it is."""
         context = self.context
         if self._commits_first():
             return False
@@ -360,8 +368,8 @@ class LedSlot:
         reports = self.member_reports
         if not context.view.tolerated or context.view.number == 0 or context.paxos.promised == 0:
             return False
-        liar = bool(context.checks.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
-        return not liar and not reports.missing_stages() and bool(reports.origins()) and reports.has_route
+        has_liar = bool(context.checks.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
+        return not has_liar and not reports.missing_stages() and bool(reports.origins()) and reports.has_route
 
     @property
     def is_refused(self) -> bool:
@@ -377,13 +385,8 @@ class LedSlot:
         """
         context = self.context
         proposer = self.context.paxos.proposer
-        if (
-            context.view.tolerated
-            and context.has_quorum
-            and proposer
-            and proposer.proposal
-            and not proposer.endorsement
-        ):
+        may_be_refused = context.view.tolerated and context.has_quorum
+        if may_be_refused and proposer and proposer.proposal and not proposer.endorsement:
             self._unendorsed_heartbeats += 1
             if self.is_refused:
                 return True
@@ -415,5 +418,5 @@ class LedSlot:
             return bool(ahead) and context.has_quorum and not context.paxos.has_quorum_of_promises
         if self.paused.reason is PauseReason.STAGE_MISSING:
             missing = reports.missing_stages()
-            return any(one.peer_id in ahead and one.stage in missing for one in context.view.members)
+            return any(member.peer_id in ahead and member.stage in missing for member in context.view.members)
         return bool(ahead) and self.paused.reason in (PauseReason.NO_CORPUS, PauseReason.NO_ROUTE)

@@ -1,4 +1,9 @@
-"""What a kind of round decides about one replica's average: how parts are added, and which are refused."""
+"""The hooks by which a kind of round decides how a replica adds the parts of an average, and which it refuses.
+
+A replica's *part* is its contribution to its stage's average. It travels in *slices*, one message for each chunk of the
+vector. `ReplicaRound` runs the all-reduce, and asks these rules at each stage of an attempt. The core's rules add all
+parts as they are. Extensions judge them, and refuse an average that a member has spoilt.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ Refusal = tuple[str, ...] | None
 
 @dataclass(frozen=True)
 class CompletedAverage:
-    """A finished round."""
+    """An average that this replica has finished, and keeps until a decision names it or the step ends."""
 
     step: int
     digest: str
@@ -42,7 +47,7 @@ class CompletedAverage:
     """The place and the values of a codec's sums that `average` lacks, because it is shared with another result."""
 
     def exchange_sums(self) -> None:
-        """Put those into the vector. A second call undoes that."""
+        """Swap `other_sums` with the values at their place in the vector. A second call undoes that."""
         if self.other_sums is not None and not isinstance(self.average, KeptGradient):
             place, sums = self.other_sums
             present = self.average[place].copy()
@@ -162,7 +167,7 @@ class ExactPartRules(PartRules):
     lone_replica_keeps_gradient = True
 
     def cut_for(self, order: StartAveraging) -> int:
-        """All replicas of the group."""
+        """Return the size of the stage's group."""
         return len(order.groups[self._context.me.stage])
 
     def all_reduce(

@@ -1,4 +1,8 @@
-"""Where a run that checks work looks at the passes of a stage."""
+"""The hooks by which a run that checks work observes the passes of a stage.
+
+`StageWorker` calls them when a tensor arrives, when a pass is computed and when microbatches are dropped.
+`after_checks` lets open checks delay the commit. `checks/` overrides them to sign results and to have them recomputed.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The phases of leading a slot, in any kind of round. A method handles each event and returns the next phase.
 
 `leader.py` has the diagram of the phases. `work_phase.py` and `average_phase.py` have what all kinds of round share,
-and `exact_phases.py` completes them for ordinary steps. `return self.name` means that the phase goes on.
+and `exact_phases.py` completes them for ordinary steps. `return self.name` means that the phase goes on. In `Phase`,
+the docstring of a method says which event it handles.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Phase:
         return self.name
 
     def consider(self) -> LeaderPhase:
-        """Something outside of the slot's messages has changed: look again at what is due."""
+        """Check again what is due, because something outside of the slot's messages has changed."""
         return self.name
 
     def consider_soon(self) -> LeaderPhase:

@@ -1,4 +1,9 @@
-"""What the leader's planner does in any round: it follows the round's progress and its validation."""
+"""The base of the leader's planners: it tracks a round's progress and its validation, in any kind of round.
+
+A planner gives each microbatch a route through the stages. `exact_planner.py` and the extensions do that. This file has
+what they share: which step of the round is planned, whether a validation is due, and the validation's losses. The
+*margins* (`PairTally`) exist only in preference tuning.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +82,7 @@ class RoundPlanner(ABC):
 
     @abstractmethod
     def dropped(self, peer: str, key: Key | None, number: int) -> None:
-        """A worker has spoilt a microbatch, or with None all its work. `number` is that of the next order."""
+        """Plan again a microbatch that a worker has spoilt, or with None all its work. `number` is the next order's."""
 
     @property
     def step(self) -> int:
@@ -132,7 +137,7 @@ class RoundPlanner(ABC):
         return [self._validated[index] for index in sorted(self._validated)]
 
     def _report_check(self) -> None:
-        """Say what the codec costs, if all microbatches of its check are done."""
+        """Report the loss with and without the codec, once all microbatches of that comparison are done."""
         context = self._context
         steps = self._context.setup.codec_steps
         if steps.checks(context.step) and len(losses := self._losses()) == 2 * steps.compared:
@@ -141,8 +146,9 @@ class RoundPlanner(ABC):
 
     @cached_property
     def _validation_count(self) -> int:
+        """The number of validation microbatches. A check of the codec computes each with it and without it."""
         setup = self._context.setup
         steps = self._context.setup.codec_steps
         if steps.checks(self._context.step):
             return 2 * steps.compared
-        return setup.train.validation_microbatches * self._validates
+        return setup.train.validation_microbatches if self._validates else 0

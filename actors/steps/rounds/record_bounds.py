@@ -1,4 +1,8 @@
-"""Bounds of the figures that go into a commit record. Within them, a decision can be sent, stored and shown."""
+"""Bounds of the figures that go into a commit record. Within them, a decision can be sent, stored and shown.
+
+Members report their own speeds, traffic and profiles, and a faulty one could report anything. So `sender_rules.py`
+checks each report against these bounds, and if voters may lie, each checks the proposed record with `is_record`.
+"""
 
 from __future__ import annotations
 
@@ -79,9 +83,11 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
     named = {record.leader, *record.counted, *record.hashes, *record.throughput, *record.sources, *record.profiles}
     lists = (record.sources, decision.holders, decision.receipts)
     return (
+        # The record belongs to this decision, and names only its members.
         (record.commit, record.slot, record.era) == (decision.step, decision.slot, len(decision.rollbacks))
         and named <= stages.keys()
         and record.stages.items() <= stages.items()
+        # No list or text is longer than the run allows.
         and all(len(entries) <= len(stages) for entries in lists)
         and all(len(indices) <= context.setup.num_microbatches for indices in record.counted.values())
         and all(len(text) <= MAX_TEXT for text in (*record.hashes.values(), *decision.holders))
@@ -89,6 +95,7 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
         and len(record.set_losses) in (0, context.setup.train.scored_sets)
         and len(record.boundary_bytes) < context.setup.stages
         and len(decision.averages) <= context.setup.stages
+        # All figures are within their bounds.
         and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
         and are_counts((record.dropped_tokens, record.direct_bytes, record.max_attention_logit or 0.0))
         and all(map(is_profile, record.profiles.values()))

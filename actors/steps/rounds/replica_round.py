@@ -357,11 +357,11 @@ class ReplicaRound(Part):
         return self.order is not None and self._reduce is None and number == self._exports
 
     def take_export(self, event: GradientExported) -> None:
-        """The shards have answered the export that this round `awaits`."""
+        """Continue with the shards' answer to the export that this round `awaits`."""
         self.exported(event.values, event.squares, event.rounded)
 
     def exported(self, values: Float32 | KeptGradient, squares: float = 0.0, rounded: Chunk | None = None) -> None:
-        """The gradient is here: send its slices. `GradientExported` explains the arguments."""
+        """Begin the all-reduce with the exported gradient. `GradientExported` explains the arguments."""
         context = self._context
         order = self.order
         assert order is not None
@@ -463,6 +463,7 @@ class ReplicaRound(Part):
         self._reported_at = context.now
         is_long = reduce.chunks > len(context.view.replicas(context.me.stage))
         length = len(reduce.average) * context.setup.values_per_element
+        # The MiB of the vector that have arrived. Up to two slices count for each chunk.
         arrived = length / largest_chunk(length) * min(self._slices / max(1, reduce.chunks), 2)
         return is_long and context.now - self._exported_at <= MAX_SLICE_S * arrived
 
@@ -539,14 +540,14 @@ class ReplicaRound(Part):
 
     def _check_sum(self, reduce: AllReduce, peer: str, message: GradientSlice) -> None:
         """If a slice has brought a sum, keep its signature. Without a valid one, the round is of no use."""
-        found = reduce.result(message.chunk)
+        own = reduce.result(message.chunk)
         signed = message.signed
-        if found is None or reduce.spoilt_by:
+        if own is None or reduce.spoilt_by:
             return
         if (
             signed is not None
-            and (signed.chunks, signed.digest) == (found.chunks, found.digest)
-            and same_squares(signed.squares, found.squares, 1e-9)  # stricter than the leader, who adds them
+            and (signed.chunks, signed.digest) == (own.chunks, own.digest)
+            and same_squares(signed.squares, own.squares, 1e-9)  # stricter than the leader, who adds them
             and self._context.proofs.is_sum(_order(message), message.chunk, reduce.owner(message.chunk), signed)
         ):
             self._sums[message.chunk] = signed

@@ -1,7 +1,9 @@
 """If voters may lie, replicas sign the average that they hold, so that voters of other stages can check a commit.
 
 Otherwise a leader could name an average that does not exist: the replicas of one stage are too few to outvote it.
-Where replicas report different averages, signed sums prove who is wrong; see `consensus/evidence.py`.
+Where replicas report different averages, signed sums prove who is wrong; see `consensus/evidence.py`. A commit's
+*holders* are the replicas that hold its averages. Each voter checks their signatures with `averages_error`, and the
+leader finds the replicas that are provably wrong with `disproved`.
 """
 
 from __future__ import annotations
@@ -34,14 +36,17 @@ def statement(average_hash: str, squares: float, group: Iterable[str], counted: 
 def statement_of(
     context: StepContext, peer: str, said: tuple[str, float], group: Iterable[str], counted: Work, length: int
 ) -> SignedSum:
-    """Return what one replica signs of an average's hash and squares. With cut orders it knows no work but its own."""
+    """Return what one replica signs, where `said` is the average's hash and its sum of squares.
+
+    With cut orders (`cut_orders.py`) a replica knows no work but its own, so its statement covers only that.
+    """
     if not context.cuts_orders:
         return statement(*said, group, counted)
     return SignedSum(0, digest((said[0], " ".join(group), sorted(counted.get(peer, ())), length)), said[1])
 
 
 def sign_average(context: StepContext, said: SignedSum) -> SignedSum:
-    """Sign a statement for the present slot. No round has its number."""
+    """Sign a statement for the present slot. Its ballot and number are -1, which no averaging round has."""
     return context.proofs.sign_sum((context.paxos.slot, -1, -1), 0, said)
 
 
@@ -65,15 +70,15 @@ def averages_error(context: StepContext, leader: str, decision: Decision, signed
     microbatches = list(range(context.setup.num_microbatches * (decision.step - context.step)))
     for stage, average_hash in decision.averages.items():
         replicas = context.view.replicas(stage)
-        group = [one.peer_id for one in replicas if one.peer_id in holders]
+        group = [replica.peer_id for replica in replicas if replica.peer_id in holders]
         if group == [leader] and len(replicas) > enough:
             return f"its leader would be the only holder of stage {stage}"
         if sorted(index for peer in group for index in work.get(peer, ())) != microbatches:
             return f"stage {stage} has not counted each microbatch once"
         squares = signed[group[0]].squares if group[0] in signed else 0.0
         for peer in group[:enough]:
-            said = statement_of(context, peer, (average_hash, squares), group, work, decision.step - context.step)
-            if not has_signed(context, peer, said, signed.get(peer), TOLERANCE):
+            expected = statement_of(context, peer, (average_hash, squares), group, work, decision.step - context.step)
+            if not has_signed(context, peer, expected, signed.get(peer), TOLERANCE):
                 return f"the replicas of stage {stage} have not signed this average"
         total += squares
     norm = decision.record.grad_norm or 0.0
@@ -91,7 +96,7 @@ def disproved(
 
     `seated` returns the places and the grid of a group with these weights. Without it, `grid_of` gives the grid.
     """
-    found: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for stage, group in order.groups.items():
         if len({(reports[peer].average_hash, reports[peer].sum_of_squares) for peer in group}) == 1:
             continue
@@ -101,16 +106,17 @@ def disproved(
         claims = {
             peer: _Claim(reports[peer].average_hash, reports[peer].sum_of_squares, reports[peer].sums) for peer in group
         }
-        true = {claim for claim in set(claims.values()) if _is_proven(proofs, order, owner, claim)}  # most are equal
-        proven = [peer for peer in group if claims[peer] in true]
+        # Most claims are equal, so each distinct one is verified only once.
+        proven_claims = {claim for claim in set(claims.values()) if _is_proven(proofs, order, owner, claim)}
+        proven = [peer for peer in group if claims[peer] in proven_claims]
         for peer in group:
             if proven and peer not in proven:
-                found[peer] = "its average is not the one that the replicas of its stage have signed"
+                reasons[peer] = "its average is not the one that the replicas of its stage have signed"
         for chunk, sums in enumerate(zip(*(reports[peer].sums for peer in proven), strict=False)):
             if len(set(sums)) > 1:
-                found[owner(chunk)] = f"{SIGNED_TWO} for chunk {chunk} of the average"
+                reasons[owner(chunk)] = f"{SIGNED_TWO} for chunk {chunk} of the average"
                 break
-    return found
+    return reasons
 
 
 class _Claim(NamedTuple):
@@ -126,9 +132,9 @@ def _is_proven(proofs: DecisionProofs, order: StartAveraging, owner: Callable[[i
     sums = report.sums
     number = (order.slot, order.ballot, order.number)
     return (
-        {one.chunks for one in sums} == {len(sums)}
-        and average_digest(one.digest for one in sums) == report.average_hash
+        {signed.chunks for signed in sums} == {len(sums)}
+        and average_digest(signed.digest for signed in sums) == report.average_hash
         and math.isfinite(report.sum_of_squares)
-        and same_squares(sum(one.squares for one in sums), report.sum_of_squares)
-        and all(proofs.is_sum(number, chunk, owner(chunk), one) for chunk, one in enumerate(sums))
+        and same_squares(sum(signed.squares for signed in sums), report.sum_of_squares)
+        and all(proofs.is_sum(number, chunk, owner(chunk), signed) for chunk, signed in enumerate(sums))
     )

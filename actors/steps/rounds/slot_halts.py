@@ -1,4 +1,8 @@
-"""Lets an extension keep the leader from beginning a step, for the sake of members that are about to go."""
+"""Lets an extension keep the leader from beginning a step, for the sake of members that are about to go.
+
+In a club, machines are switched off, and have to save or hand over their state first. The leader's work phase asks
+`SlotHalts` before it plans. The core's own class never halts.
+"""
 
 from __future__ import annotations
 

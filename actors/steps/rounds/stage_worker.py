@@ -120,7 +120,7 @@ class StageWorker(Part):
             self.resume()
 
     def parameters_missing(self) -> None:
-        """The last round may have gone on without this replica."""
+        """Tell every kind of round that the last round may have gone on without this replica."""
         for work in self.helpers:
             work.parameters_missing()
 
@@ -144,7 +144,7 @@ class StageWorker(Part):
             self.reset()
 
     def shards_lost(self) -> None:
-        """The shards are gone, with all that they computed."""
+        """Forget all work, since the shards are gone with all that they computed."""
         for work in self.helpers:
             work.shards_lost()
         self._drop()
@@ -185,8 +185,9 @@ class StageWorker(Part):
         self._work.follow_plan()
         waiting = self._unplanned
         self._unplanned = {}
-        for (sender, _), (message, payload) in waiting.items() if self._context.ready else ():
-            self.forward(sender, message, payload)
+        if self._context.ready:
+            for (sender, _), (message, payload) in waiting.items():
+                self.forward(sender, message, payload)
         self._work.after_plan()
 
     # What arrives
@@ -285,9 +286,8 @@ class StageWorker(Part):
             if job.kind in COUNTED and job.counts:
                 self._passed[index] = entry.message.route.credited
             self._pass_on(entry.message, event, loss)
-        if (
-            is_newly_counted and SCHEDULES[self._context.setup.train.schedule].weights_apart
-        ):  # after the gradient of the input has left
+        # The weight gradients are queued only now, after the gradient of the input has left.
+        if is_newly_counted and SCHEDULES[self._context.setup.train.schedule].weights_apart:
             self.queue.add(JobKind.WEIGHTS, index, Purpose.TRAIN, ())
         if is_newly_counted and plan is not None:
             self.passes += zlib.crc32(f"{index}/{plan}".encode())
@@ -368,7 +368,7 @@ class StageWorker(Part):
 
     @on_timer("hop")
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
-        """No gradient came back in time: the leader may choose another route."""
+        """Tell the leader that no gradient came back in time, so that it may choose another route, and wait again."""
         context = self._context
         message = self._entries[purpose, index].message
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
@@ -378,7 +378,7 @@ class StageWorker(Part):
         self._await_gradient(message, peer)
 
     def _count(self, index: int, loss: float) -> bool:
-        """The shards hold the gradient, whether or not it is still needed. Return whether it is a new one.
+        """Count a microbatch whose gradient the shards hold, even if it is not needed. Return whether it is new.
 
         Others may learn of it in the same event, so it is counted before anything is sent.
         """

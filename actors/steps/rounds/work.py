@@ -1,4 +1,10 @@
-"""What a kind of round adds to the passes of a stage: inner steps, the measured speed, and credit."""
+"""The hooks by which a kind of round adds to a stage's passes: inner steps, the measured speed, and credit.
+
+`StageWorker` computes passes in the same way in every kind of round, and calls a `RoundWork` at each point where kinds
+differ. An *inner step* is a replica's own optimizer step within a round of local steps. *Credit* is the work that a
+commit attributes to a replica, which the replica confirms in its signed *receipt*. A hook's docstring says when it is
+called. `exact_work.py` has the core's implementation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The leader's phase of work in any round: changes of view, pauses, and waits for a checkpoint."""
+"""The leader's work phase in any kind of round: it decides whether the step can go on, and what has to come first.
+
+The leader is in this phase from its election until the microbatches are counted. After every change, `consider` goes
+through the obstacles in order: no quorum, a stop, a change of view, a missing stage, a checkpoint that has to come
+first. Each leads to a pause, a proposal or a failure. If there is none, the subclass's `_advance` plans microbatches or
+begins the average. Each method returns the next phase, so `return self.name` means that this one goes on.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +76,7 @@ class BaseWorkPhase(Phase, ABC):
             return LeaderPhase.VOTE
         if self._halts.halts():
             return self.name
+        # The last replica of a stage is about to lose its node, so its state is saved before anything else.
         if slot.saves_for_leaver:
             slot.saving_ends_by = min(slot.saving_ends_by, context.now + self._save_limit_s())
             if all(request.wants_checkpoint for request in slot.admission_queue.urgent.values()):
@@ -81,8 +88,9 @@ class BaseWorkPhase(Phase, ABC):
             slot.planner.planned = False
             slot.exclude_unreachable()
             context.notify(MembersReadmitted(context.step, context.names(readmitted)))
-        for peer in reports.with_other_config() if context.view.tolerated else ():
-            slot.exclude(peer, "it was started with another run config")
+        if context.view.tolerated:
+            for peer in reports.with_other_config():
+                slot.exclude(peer, "it was started with another run config")
         missing = reports.missing_stages()
         if wrong := reports.config_error():
             context.fail(wrong)
@@ -97,7 +105,8 @@ class BaseWorkPhase(Phase, ABC):
         if ordered is not None and not missing:  # a further step would only be given up
             slot.pause(PauseReason.STARTING, silent=True)
             return self.name
-        if (context.step == context.setup.first_commit or (not missing and self._reloads())) and self._still_building():
+        is_loading = context.step == context.setup.first_commit or (not missing and self._reloads())
+        if is_loading and self._still_building():
             slot.pause(PauseReason.STARTING, silent=True)
             context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
             return self.name
@@ -195,15 +204,13 @@ class BaseWorkPhase(Phase, ABC):
             member.stage for member in context.view.members if member.peer_id in context.peers.reachable
         }
         is_start = context.step == context.setup.first_commit and context.setup.model.is_pretrained
-        return (
-            "; its members may still be getting the model's weights"
-            if is_start and reachable_stages >= set(stages)
-            else ""
-        )
+        if is_start and reachable_stages >= set(stages):
+            return "; its members may still be getting the model's weights"
+        return ""
 
     @abstractmethod
     def _advance(self) -> LeaderPhase:
-        """All stages are served: plan what is due, or average."""
+        """Plan what is due, or begin to average. It is called only if all stages are served."""
 
     def _best_is_saved(self) -> bool:
         """Whether the step need not wait for the checkpoint with the best loss so far, or for the last, which names it.
