@@ -1,4 +1,9 @@
-"""Finds the part that handles a message, an event or a timer, and decides which messages are admitted at all."""
+"""Finds the part that handles a message, an event or a timer, and decides which messages are admitted at all.
+
+The step protocol consists of *parts*, each with one job (`shared/part.py`). Every message, event and timer has one part
+that handles it. A *hook* is a method that is called on all parts (`shared/hooks.py`). Messages can overtake the
+decision that they depend on, so early ones wait in a `ReorderBuffer`.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +133,7 @@ class AllParts(Hooks):
 
 def with_helpers(parts: Sequence[Part]) -> list[Part]:
     """Return the parts, and all that they own."""
-    return [found for part in parts for found in (part, *with_helpers(part.helpers))]
+    return [owned for part in parts for owned in (part, *with_helpers(part.helpers))]
 
 
 def in_order(parts: Sequence[Part]) -> list[Part]:
@@ -244,9 +249,13 @@ class Dispatcher:
             peers.names[peer] = name
         if ticket:
             peers.tickets[peer] = ticket
+        # Nothing changes for a reachable peer, unless its presumed link has now formed.
         if peer in peers.reachable and (presumed or peer not in peers.presumed):
             return
-        (peers.presumed.add if presumed else peers.presumed.discard)(peer)
+        if presumed:
+            peers.presumed.add(peer)
+        else:
+            peers.presumed.discard(peer)
         peers.reachable.add(peer)
         peers.gone.pop(peer, None)
         peers.ended.discard(peer)
@@ -265,6 +274,7 @@ class Dispatcher:
         context.lose_peer(peer, lost.reason, gone=lost.gone)
 
     def _tick(self, stalled_s: float) -> None:
+        """Handle the passing of time: catch up after a stall, have overdue peers probed, and fire expired timers."""
         context = self._context
         if stalled_s:
             context.timeouts.extend_after_stall(stalled_s, context.now)
@@ -281,6 +291,7 @@ class Dispatcher:
     # Messages
 
     def _receive(self, peer: str, message: Any, payload: Payload) -> None:
+        """Check a message, restore a thinned decision in it, and call its handler unless it has to wait."""
         if peer in self._context.peers.reachable:
             self._context.peers.heard_at[peer] = self._context.now
         if type(message) not in self._handlers:  # a run has only the parts that it uses
@@ -323,7 +334,7 @@ class Dispatcher:
         return not message.members_only or context.view.member(peer) is not None
 
     def _keeps(self, rule: Rule, peer: str, message: Message) -> bool:
-        """Whether a message keeps its rule. A peer that breaks one is reported once for each class of messages."""
+        """Whether a message obeys its sender rule. A peer that breaks one is reported once for each message class."""
         context = self._context
         kind = type(message)
         wrong = rule(context, peer, message) if peer != context.me.peer_id else ""

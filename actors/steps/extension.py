@@ -71,9 +71,9 @@ _CHECKS: Hook[Callable[[StepContext], Extension]] = Hook("actors.steps", "step_h
 
 def replacement[T](offers: Iterable[T | None]) -> T | None:
     """Return what the one extension offers that replaces a part; None if the core's own stays."""
-    found = [offer for offer in offers if offer is not None]
-    assert len(found) <= 1, "two extensions replace the same part"
-    return found[0] if found else None
+    offered = [offer for offer in offers if offer is not None]
+    assert len(offered) <= 1, "two extensions replace the same part"
+    return offered[0] if offered else None
 
 
 def extensions_of(context: StepContext) -> list[Extension]:

@@ -249,8 +249,8 @@ class StepProtocol:
 
     def part[P: Part](self, kind: type[P]) -> P:
         """Return the one part of this class, so that an extension can read what its own part knows."""
-        (found,) = (part for part in self._parts if isinstance(part, kind))
-        return found
+        (only,) = (part for part in self._parts if isinstance(part, kind))
+        return only
 
     @property
     def finished(self) -> bool:
@@ -350,7 +350,8 @@ class StepProtocol:
         effects = context.out
         context.out = []
         if context.failed:  # nothing that followed on the failure matters
-            del effects[next((n for n, effect in enumerate(effects, 1) if isinstance(effect, Failed)), None) :]
+            failed_at = next((count for count, effect in enumerate(effects, 1) if isinstance(effect, Failed)), None)
+            del effects[failed_at:]
             context.timeouts.clear()
         # A vote has to be on the disk before the message with it leaves.
         effects[:0] = self._acceptor_state_to_save()
@@ -376,7 +377,10 @@ class StepProtocol:
             view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
         current = paxos.unsaved_state
         new_view = self._kept_view != view
-        if current is None or not (paxos.unsaved or (current != self._kept_vote and (new_view or paxos.has_promised))):
+        if current is None:
+            return []
+        must_save = paxos.unsaved or (current != self._kept_vote and (new_view or paxos.has_promised))
+        if not must_save:
             return []
         self._kept_vote = current
         self._kept_view = view

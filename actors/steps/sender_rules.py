@@ -1,4 +1,7 @@
-"""Who may say what about whom. A message that breaks its rule changes nothing, and its sender is named.
+"""The *sender rules*: for each class of message, a check of who may send it, and of what it may claim.
+
+`Dispatcher` applies a message's rule before any part sees it. A rule returns what is wrong, or an empty string. A
+message that breaks its rule changes nothing, and its sender is reported.
 
 No honest participant breaks a rule, whatever it has missed. What depends on the newest decision or on other messages is
 checked where it is used: votes by `PaxosInstance`, decisions by `DecisionCheck`, states and averages by their hashes.
@@ -80,7 +83,7 @@ def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) ->
 
 
 def _averages(context: StepContext, sender: str, message: leading.StartAveraging) -> str:
-    """Whoever gets all averages of a stage can compute its parameters."""
+    """Check that only a stage's own replicas average it: whoever gets all its averages can compute its parameters."""
     for stage, group in message.groups.items():
         serving = {member.peer_id for member in context.view.replicas(stage)}
         if not serving.issuperset(group) or len(set(group)) < len(group):
@@ -89,7 +92,10 @@ def _averages(context: StepContext, sender: str, message: leading.StartAveraging
 
 
 def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
-    """Replicas weight their part by the round's length, so it must be that of the microbatches, which they sign."""
+    """Whether an order's length and microbatches fit the round.
+
+    Replicas weight their part by the round's length, so it must be that of the microbatches, which they sign.
+    """
     setup = context.setup
     if order.step < 0 or not context.is_local(order.step):
         return order.length == 1 and not order.has_local_steps
@@ -97,7 +103,7 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
     if not order.has_local_steps or not 0 < order.length <= setup.rounds.length(order.step):
         return False
     bitmaps = order.bitmaps or {}
-    if len(bitmaps) > len(context.view.members) or not all(is_below(one, count) for one in bitmaps.values()):
+    if len(bitmaps) > len(context.view.members) or not all(is_below(bitmap, count) for bitmap in bitmaps.values()):
         return False
     return order.packed is None or is_packed_work(context, order.packed, order.length)
 
@@ -122,7 +128,7 @@ def _speed(context: StepContext, sender: str, message: leading.SpeedChanged) -> 
 
 
 def _named(context: StepContext, sender: str, message: membership.StageRequest | membership.AdmissionRequest) -> str:
-    """Names come from certificates."""
+    """Check that a request has the name that the sender's certificate gives, if that is known."""
     known = context.peers.names.get(sender, message.name)
     return "" if message.name == known else f"it calls itself {message.name}"
 
@@ -174,7 +180,7 @@ def _pipeline_done(context: StepContext, sender: str, message: pipeline.Pipeline
 
 
 def _microbatch_done(context: StepContext, sender: str, message: pipeline.MicrobatchDone) -> str:
-    """The last participant reports it if it cannot reach the origin."""
+    """Check that the origin reports it, or the route's last participant, which does if it cannot reach the origin."""
     if sender != message.route.origin and _pipeline_done(context, sender, message):  # type: ignore[arg-type]
         return "the microbatch neither begins nor ends there"
     return indices_error(context, [message.index], message.purpose)

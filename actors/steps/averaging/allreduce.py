@@ -197,11 +197,13 @@ class AllReduce:
         return out
 
     def _kept(self, chunk: int, stored: _StoredSum) -> list[SliceOut]:
+        """Finish a chunk that an earlier round has averaged, once it is stored."""
         del self._earlier[chunk]
         self._finish(chunk, stored)
         return []
 
     def _begin(self, chunk: int) -> list[SliceOut]:
+        """Hand out this replica's values of a chunk: send them, add them here, or both if two replicas swap."""
         own = self._values[self._format.span(chunk)]
         role = self._role(chunk)
         if not self._sends(chunk, role):
@@ -214,6 +216,7 @@ class AllReduce:
         return self._scatter(chunk, role, encode())
 
     def _scatter(self, chunk: int, role: ChunkRole, own: Chunk) -> list[SliceOut]:
+        # Without a parent, two replicas swap, and the receiver is the other one.
         out = [SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own)]
         if self._me in role.terms:
             out += self._add(chunk, role, self._me, own)
@@ -239,6 +242,7 @@ class AllReduce:
         return []
 
     def _gathered(self, chunk: int, role: ChunkRole, stored: _StoredSum) -> list[SliceOut]:
+        """Finish a chunk whose sum has arrived, and pass it on. If it is not finite, blame the parent."""
         if self._finish(chunk, stored):
             return self._returned(chunk, role)
         self.spoilt_by = role.parent
@@ -315,11 +319,11 @@ class AllReduce:
 
     @property
     def hops_before(self) -> int:
-        """Hops that come before those of the missing slices. Their senders may be waiting on one of these."""
+        """The number of hops that precede the missing slices. Their senders may be waiting for those hops."""
         return 0 if self.spoilt_by else min(self._awaited(), default=0)
 
     def _awaited(self) -> dict[int, set[str]]:
-        """Return hops before a slice -> those from which such slices are missing. One missing part holds up all sums.
+        """Return the missing slices as: number of hops before them -> their senders. One holds up all later sums.
 
         In a grid, only the oldest chunks count: others may not have begun the newest, as their windows are stuck, too.
         """
@@ -339,6 +343,7 @@ class AllReduce:
                     if self._group[place] in peers:
                         awaited.setdefault(level, set()).add(self._group[place])
             elif parent := grid.parent(self._place, chunk):
+                # The sum goes up all levels of the tree, and comes back down to the level of the parent.
                 awaited.setdefault(2 * len(grid.sides) - 1 - parent[0], set()).update(peers)
         return awaited
 
@@ -388,12 +393,14 @@ class AllReduce:
     def _pass_on(
         self, chunk: int, role: ChunkRole, parts: dict[str, Chunk], result: Chunk, is_finite: bool
     ) -> list[SliceOut]:
+        """Send a partial sum to the parent, unless another replica's part has made it not finite."""
         if is_finite or not self._is_finite:
             return [SliceOut(role.parent, AllReducePhase.PARTIAL, chunk, result)]
         self._blame_largest(chunk, role, parts)
         return []
 
     def _added(self, chunk: int, role: ChunkRole, parts: dict[str, Chunk], stored: _StoredSum) -> list[SliceOut]:
+        """Finish a chunk that this replica has summed, and send the sum back, or blame whoever has spoilt it."""
         if self._finish(chunk, stored):
             return [] if self._swaps else self._returned(chunk, role)
         self._blame_largest(chunk, role, parts)
@@ -429,7 +436,8 @@ class AllReduce:
         values = target if is_written else self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
             squares = self._format.squares(values)
-        code = result.copy() if self._format.rounds else None  # a link is not read while many of its messages are kept
+        # Copy it, because a link is not read while many of its received messages are kept.
+        code = result.copy() if self._format.rounds else None
         stored = _StoredSum(digest(result), squares, code, None if math.isfinite(squares) else values)
         if stored.unwritten is None and not is_written:
             target[:] = values

@@ -1,6 +1,8 @@
 """How a vector is cut into chunks, and as which array a chunk travels between replicas: exact, or rounded.
 
-The arrays of the finished chunks are the average. Its hashes are theirs, and a replica that is behind fetches them.
+With `averaging.bits` below 32, a chunk is *rounded* (quantised), and travels as bytes, its *code*. An extension
+supplies that format. The arrays of the finished chunks are the average: its hashes are theirs, and a replica that is
+behind fetches them.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ EXACT_HOST_S = 15e-9
 
 
 class AverageFormat(ABC):
-    """All replicas of a round use the same one."""
+    """The chunks of a vector and their encoding. All replicas of a round use the same format."""
 
     length: int
     """Elements of the vector."""
@@ -73,7 +75,7 @@ class AverageFormat(ABC):
         return 0
 
     def regular_chunks_in(self, room: Bytes) -> dict[int, Chunk]:
-        """Return each of those chunks with its place in that many bytes."""
+        """Split a buffer of `card_bytes` into the chunks that a GPU rounds: chunk -> its view of the buffer."""
         return {}
 
 
@@ -96,7 +98,7 @@ class ExactFormat(AverageFormat):
         return values
 
     def fits(self, chunk: int, array: Chunk, terms: int = 1) -> bool:
-        """Whether an array has the chunk's type and length."""
+        """Whether an array has the chunk's dtype and length."""
         return array.dtype == np.float32 and array.shape == (span_length(self.span(chunk)),)
 
     def values(self, chunk: int, array: Chunk) -> Float32:

@@ -47,6 +47,6 @@ def sum_of_replicas(
             sender, out = waiting.popleft()
             sent[sender] += out.values.nbytes
             waiting.extend((out.to, more) for more in rounds[out.to].receive(sender, out.phase, chunk, out.values))
-    if not all(one.complete for one in rounds.values()):
+    if not all(reduce.complete for reduce in rounds.values()):
         raise ValueError(f"the average of step {step} is not finite; lower optimizer.lr")
     return ReplicaSum(rounds[group[0]].average, tuple(sent.values()))

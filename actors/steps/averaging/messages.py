@@ -1,4 +1,8 @@
-"""Slices of a gradient between the replicas of a stage."""
+"""Slices of a gradient between the replicas of a stage.
+
+An all-reduce cuts the flat gradient into chunks, and each chunk has an *owner* that adds it. A `GradientSlice` carries
+one chunk: a replica's values on their way to the owner, or the sum on its way back. See `allreduce.py`.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +34,9 @@ class PartSize:
     """Microbatches in it."""
     norm: float
     steps: int = 1
-    """With local steps, this is the number of the round's steps in which it has worked."""
+    """With local steps: the number of the round's steps in which the replica has worked."""
     length: int = 1
-    """This is the number of all steps of the round. Receivers use the one that they know."""
+    """The number of all steps of the round. Receivers use the one that they know."""
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,9 @@
-"""Which replica adds which chunks of an average. One with a slow uplink owns fewer of them.
+"""Decides which replica adds which chunks of an average, so that one with a slow uplink sends less.
 
-Each of R replicas sends the chunks that it does not own once, and those that it owns R - 1 times. A listener has no
-part of its own, so it sends only the chunks that it owns.
+The replica that adds a chunk is its *owner*. Each of R replicas sends the chunks that it does not own once, and those
+that it owns R - 1 times. A *listener* has no gradient (*part*) of its own, so it sends only the chunks that it owns.
+The leader turns measured uplinks into integer weights with `weights_for`, and each replica finds a chunk's owner from
+them with `owner_of`.
 """
 
 from __future__ import annotations
@@ -44,10 +46,13 @@ def owned_shares(rates: Sequence[float], listeners: Collection[int] = ()) -> tup
     owners = sorted(rate for place, rate in enumerate(rates) if place not in listeners)
     if members < 3:  # two replicas send their vector once, whatever they own
         return tuple(0.0 if place in listeners else 1 / len(owners) for place in range(members))
+    # All owners finish at the same `time`. By `sent_vectors`, a replica then owns (time * rate - 1) / (members - 2),
+    # and a listener time * rate / (members - 1). These shares add up to 1, which gives the time.
     listening = sum(rates[place] for place in listeners) * (members - 2) / (members - 1)
-    # All owners finish together. A replica that needs longer for its own values alone owns nothing.
-    while (time := (members - 2 + len(owners)) / (sum(owners) + listening)) * min(owners, default=math.inf) < 1:
-        del owners[0]
+    time = (members - 2 + len(owners)) / (sum(owners) + listening)
+    while time * min(owners, default=math.inf) < 1:
+        del owners[0]  # it needs longer for its own values alone, so it owns nothing
+        time = (members - 2 + len(owners)) / (sum(owners) + listening)
     return tuple(
         time * rate / (members - 1) if place in listeners else max(0.0, (time * rate - 1) / (members - 2))
         for place, rate in enumerate(rates)
@@ -69,7 +74,10 @@ def weights_for(rates: Sequence[float], listeners: Collection[int] = ()) -> tupl
 
 
 def _weights_with_listeners(rates: Sequence[float], listeners: Collection[int]) -> tuple[int, ...]:
-    """Many replicas have the same small weight beside a fast listener, so it matters how that is rounded."""
+    """Return the fastest of several weightings: one in which listeners own nothing, and roundings of the best shares.
+
+    Many replicas have the same small weight beside a fast listener, so it matters how that is rounded.
+    """
     places = [place for place in range(len(rates)) if place not in listeners]
     among_replicas = dict(
         zip(places, weights_for([rates[place] for place in places]) or [1] * len(places), strict=True)

@@ -1,4 +1,8 @@
-"""A run that was stored before there were committees. All its members vote until a view change chooses one."""
+"""Lets a run continue that was stored by a release without committees.
+
+Today only a committee votes in a large run. In such an old run all members vote, until a change of view chooses a
+committee. `voter_choice.py` asks these functions, so that it accepts the old views and proposals.
+"""
 
 from __future__ import annotations
 
