@@ -64,4 +64,4 @@ class CommonState(Weights, Protocol):
         """Replace the state without a collective call, and without the start weights; see `NamedState.load`."""
 
 
-NEW_COMMON_STATE: Hook[Callable[..., CommonState]] = Hook("sharding", "common_state", "HostCommonState")
+NEW_COMMON_STATE: Hook[Callable[..., CommonState]] = Hook("sharding", "host_common_state", "HostCommonState")

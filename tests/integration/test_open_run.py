@@ -12,7 +12,7 @@ from actors.steps.open_run.flowing import clipping
 from actors.steps.open_run.flowing.ledger import RoundLedger, trace_of
 from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.shared import effects, verdict
 from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.faults import WorldFault

@@ -27,8 +27,8 @@ from actors.steps.consensus.planned_route import Attempt, PlannedRoute, RouteTab
 from actors.steps.consensus.schema import Message
 from actors.steps.direct import messages as direct
 from actors.steps.large_mesh import messages as forwarding
-from actors.steps.open_run import messages as open_run
-from actors.steps.open_run.messages import LeftOut
+from actors.steps.open_run.wire import messages as open_run
+from actors.steps.open_run.wire.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.recovery import checkpoint_messages as durability
 from actors.steps.recovery import transfer_messages as transfer

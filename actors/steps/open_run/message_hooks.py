@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.consensus.schema import Message
-from actors.steps.open_run import messages
+from actors.steps.open_run.wire import messages
 from actors.steps.sender_rules import Rule, indices_error
 from actors.steps.shared.step_state import StepContext
 

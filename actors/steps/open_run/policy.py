@@ -13,7 +13,6 @@ from actors.steps.extension import Extension
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.holders.custody import HolderCustody
 from actors.steps.open_run.holders.placement import HolderPlacement
-from actors.steps.open_run.messages import LeftOut
 from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.open_run.trust import judge, speeds, validations
 from actors.steps.open_run.trust import reports as figures
@@ -21,6 +20,7 @@ from actors.steps.open_run.trust.events import WorkLeftOut
 from actors.steps.open_run.trust.judge import Reachability
 from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import OpenRunState
+from actors.steps.open_run.wire.messages import LeftOut
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message

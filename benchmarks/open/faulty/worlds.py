@@ -15,7 +15,7 @@ from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, Traffic
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.schema import Channel
-from actors.steps.open_run.messages import CodecSums, SumTerm
+from actors.steps.open_run.wire.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects, events

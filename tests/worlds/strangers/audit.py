@@ -12,8 +12,8 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.open_run.flowing.memory import PATIENCE_TIMEOUTS
-from actors.steps.open_run.messages import SumFault, SumsRefused
 from actors.steps.open_run.trust.events import WorkLeftOut
+from actors.steps.open_run.wire.messages import SumFault, SumsRefused
 from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk, TransferKind
 from actors.steps.rounds.led_slot import PauseReason
 from actors.steps.shared import effects

@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from actors.steps.open_run.messages import LeftOut, PassLog, SlicesLate, SumFault, SumsRefused
+from actors.steps.open_run.wire.messages import LeftOut, PassLog, SlicesLate, SumFault, SumsRefused
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared.shard_jobs import Purpose

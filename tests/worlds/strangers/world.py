@@ -17,7 +17,7 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartS
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import ChangeOrder, RemoveVoters, removal_text
 from actors.steps.consensus.messages import Accepted
-from actors.steps.open_run.messages import CodecSums, SumsRefused
+from actors.steps.open_run.wire.messages import CodecSums, SumsRefused
 from actors.steps.shared import effects
 from actors.steps.shared.steering_rules import owners_changes
 from orchestrator.testing.home import Home

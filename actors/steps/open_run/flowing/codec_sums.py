@@ -16,7 +16,7 @@ import numpy as np
 
 from actors.steps.averaging.formats import format_of_step
 from actors.steps.consensus.flow_orders import SumsSource
-from actors.steps.open_run.messages import CodecSums, CodecSumsRequest
+from actors.steps.open_run.wire.messages import CodecSums, CodecSumsRequest
 from actors.steps.recovery.chunking import Chunking
 from actors.steps.rounds.part_rules import CompletedAverage, Replica
 from actors.steps.shared.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk

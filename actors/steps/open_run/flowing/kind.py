@@ -15,7 +15,7 @@ from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowAveragePhase, FlowSlot, FlowWorkPhase
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.work import FlowWork
-from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.open_run.wire.messages import PassLog, SlicesLate
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver

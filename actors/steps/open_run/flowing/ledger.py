@@ -17,7 +17,7 @@ from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.proof import Work
 from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.shard_jobs import Purpose
 from actors.steps.shared.step_state import StepContext

@@ -21,8 +21,8 @@ from actors.steps.open_run.flowing.route_losses import RouteLosses
 from actors.steps.open_run.flowing.standings import Standings
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.open_run.holders.site_links import Worker, crossings, link_of
-from actors.steps.open_run.messages import PassLog, SumFault, SumsRefused
 from actors.steps.open_run.trust.judge import enter_fault, tell
+from actors.steps.open_run.wire.messages import PassLog, SumFault, SumsRefused
 from actors.steps.shared.fault_record import LONGEST_HOLD, REMEMBERED_ROUNDS
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.hooks import DecisionChange

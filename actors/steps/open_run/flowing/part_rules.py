@@ -21,7 +21,7 @@ from actors.steps.large_mesh.grid import flowing_grid_of, seated
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, typical_size
 from actors.steps.open_run.flowing.codec_sums import CodecSumsTransfer, hands_on_sums, sketches_of
 from actors.steps.open_run.flowing.sum_checks import CheckedAttempt, SumChecks
-from actors.steps.open_run.messages import SlicesLate, SumFault, SumsRefused
+from actors.steps.open_run.wire.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.rounds.part_rules import CompletedAverage, PartRules, Refusal, Replica
 from actors.steps.shared.arrays import Chunk, Float32
 from actors.steps.shared.hooks import DecisionChange

@@ -11,8 +11,8 @@ from actors.steps.open_run.flowing.averages import FlowAverages
 from actors.steps.open_run.flowing.events import RoundReopened
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.route_losses import RoutedLoss
-from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.open_run.trust.judge import enter_fault, is_heard
+from actors.steps.open_run.wire.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.average_phase import BaseAveragePhase

@@ -16,7 +16,7 @@ import numpy as np
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, clipped_sum, with_bounded_sums
-from actors.steps.open_run.messages import SumFault, SumsRefused, SumTerm, TermsRequest
+from actors.steps.open_run.wire.messages import SumFault, SumsRefused, SumTerm, TermsRequest
 from actors.steps.shared.arrays import Chunk, Float32, digest, vector_norm
 from actors.steps.shared.part import Part, on_message, on_timer
 from actors.steps.shared.shard_jobs import Tensors

@@ -17,7 +17,7 @@ from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.proof import Work, seen_work
 from actors.steps.open_run.flowing.ledger import is_among
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from actors.steps.pipeline.schedules import SCHEDULES, PipelineSchedule
 from actors.steps.rounds.work import PROBE_GROWTH, RoundWork, Worker

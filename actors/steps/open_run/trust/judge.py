@@ -24,10 +24,10 @@ from dataclasses import replace
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
-from actors.steps.open_run.messages import LeftOut
 from actors.steps.open_run.trust.events import WorkLeftOut
 from actors.steps.open_run.trust.roles import is_contributor
 from actors.steps.open_run.trust.state import state_of
+from actors.steps.open_run.wire.messages import LeftOut
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.measured_speeds import SLOWEST_UPLINK
 from actors.steps.shared.policies import LinkPolicy

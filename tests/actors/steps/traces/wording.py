@@ -13,8 +13,8 @@ from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as paxos
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.planned_route import ORIGIN
-from actors.steps.open_run import messages as open_run
-from actors.steps.open_run.messages import LeftOut, SlicesLate
+from actors.steps.open_run.wire import messages as open_run
+from actors.steps.open_run.wire.messages import LeftOut, SlicesLate
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.recovery import checkpoint_messages as saving
 from actors.steps.recovery import transfer_messages as transfer

@@ -11,7 +11,7 @@ from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.open_run.flowing.useful_uplink import MBIT
-from actors.steps.open_run.messages import SumTerm
+from actors.steps.open_run.wire.messages import SumTerm
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
 from actors.steps.shared import effects

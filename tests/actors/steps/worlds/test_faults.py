@@ -10,7 +10,7 @@ import pytest
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Dispute
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
-from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.open_run.wire.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
 from actors.steps.shared import effects
 from actors.steps.shared.faults import Fault

@@ -9,7 +9,7 @@ import pytest
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.round_trace import Timing
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
 from actors.steps.shared import effects, events
 from actors.steps.shared.setup import ConsensusConfig

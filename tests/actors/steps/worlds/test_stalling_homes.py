@@ -10,7 +10,7 @@ import pytest
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.flowing.planner import MOST_TRIES
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.pipeline.messages import Forward
 from actors.steps.shared.shard_jobs import Purpose
 from tests.actors.steps.support.builders import report_of

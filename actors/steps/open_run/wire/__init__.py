@@ -1,0 +1,1 @@
+"""What the members of an open run send each other. It imports none of the folders beside it."""
