@@ -133,6 +133,5 @@ def was_validated_on(fingerprint: str, seq_len: int, corpus: str) -> bool:
 
 
 def live_fingerprint(data: DataConfig, tokenizer: str, seq_len: int) -> str:
-    """Return the fingerprint of a live source for tickets and checkpoints. No row is known yet, so it hashes the
-    name."""
+    """Return the fingerprint of a live source for tickets and checkpoints. Only its name is known, not its rows."""
     return data_fingerprint(corpus_fingerprint(digest(data.source), digest(data.source, tokenizer)), seq_len, 0.0)

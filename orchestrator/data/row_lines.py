@@ -18,7 +18,7 @@ def row_lines(notes: Notes) -> Iterator[str]:
     for why, number, places in notes.of(Topic.UNLEARNED):
         yield f"Not learned: an answer {why}, in {_rows(number)} ({places[0]})."
     for program, number, _ in notes.of(Topic.EXPORTED):
-        yield f"Of {number:,} chat{'s' * (number != 1)} from {program}, the visible branch is read."
+        yield f"Of {number:,} chat{'' if number == 1 else 's'} from {program}, the visible branch is read."
     for _, _, files in notes.of(Topic.TRANSCRIPT):
         yield (
             f"WhatsApp's {files[0]} is read as plain text, without its times. To learn one person's messages as "
@@ -62,4 +62,4 @@ def _listed(notes: Notes, topic: Topic) -> str:
 
 
 def _rows(number: int) -> str:
-    return f"{number:,} row{'s' * (number != 1)}"
+    return f"{number:,} row{'' if number == 1 else 's'}"

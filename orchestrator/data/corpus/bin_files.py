@@ -1,4 +1,9 @@
-"""Recognises the files of token ids that other trainers write, and chooses those to train on."""
+"""Recognises the files of token ids that other trainers write, and chooses those to train on.
+
+Such a folder often has more than the training ids: a validation split, indexes, arrays of labels or masks, and the
+scripts that made them. `open_corpus` calls `bin_files`, which tells those apart mainly by their names.
+`stored/bin_ids.py` then reads the chosen files.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ _OF_TEXT = re.compile(r".*\.(txt|text|md|rst|tex|html?|xml|pdf|docx|zip|gz|bz2|x
 _BESIDE = re.compile(
     r".*\.(pkl|py|md|sh|idx|log|ya?ml|csv\.gz|ds\.(index|metadata|loss))|(.*/)?(meta|stats|index)\w*\.json"
 )
-"""What the scripts that write such files leave beside them."""
+"""The files that the scripts which write token ids leave beside them."""
 
 
 @dataclass(frozen=True)
@@ -73,37 +78,41 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
     if reading.format != "auto":
         return None
     is_named = listing.folder == "" and len(listing.names) == 1
-    found = [name for name in listing.names if name.lower().endswith(_ENDINGS)]
-    if is_named and not found and _has_ids(listing, listing.names[0], reading, id_type):
-        found = listing.names
-    if not found:
+    id_files = [name for name in listing.names if name.lower().endswith(_ENDINGS)]
+    if is_named and not id_files and _has_ids(listing, listing.names[0], reading, id_type):
+        id_files = listing.names
+    if not id_files:
         unclear = [name for name in listing.names if name.lower().endswith(_UNCLEAR_ENDINGS)]
-        found = unclear if all(_has_ids(listing, name, reading, id_type) for name in unclear) else []
-    if not found:
+        id_files = unclear if all(_has_ids(listing, name, reading, id_type) for name in unclear) else []
+    if not id_files:
         return None
     names = set(listing.names)
-    arrays = set(found)
-    indexed = {name for name in found if index_name(name) in names}
-    beside = companions(found) - indexed
-    found = [name for name in found if name not in beside]
-    trained = [name for name in found if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
-    trained = trained or [name for name in found if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
-    is_corpus = trained or indexed or any(is_named_train(name) and not HELD_OUT.search(name.lower()) for name in found)
+    arrays = set(id_files)
+    indexed = {name for name in id_files if index_name(name) in names}
+    beside = companions(id_files) - indexed
+    id_files = [name for name in id_files if name not in beside]
+    # Prefer files with `train` in their own name, then in their path. Without such a name or an index, the files are a
+    # corpus only if nothing but the usual companions lies beside them.
+    trained = [name for name in id_files if TRAIN.search(_own_name(name)) and not HELD_OUT.search(_own_name(name))]
+    trained = trained or [name for name in id_files if TRAIN.search(name.lower()) and not HELD_OUT.search(name.lower())]
+    is_corpus = (
+        trained or indexed or any(is_named_train(name) and not HELD_OUT.search(name.lower()) for name in id_files)
+    )
     if not is_corpus and not all(_BESIDE.fullmatch(name.lower()) for name in names - arrays):
         return None
-    first = (trained or found)[0]
+    first = (trained or id_files)[0]
     is_typed = first in indexed or (is_named and id_type != "auto")
     if not is_typed and _is_text(_beginning(listing, first), reading):
         return None
     if trained:  # Megatron's files are named after their corpora, of which only some have `train` in their names
-        rest = (name for name in set(found).difference(trained) if not is_named_held_out(name))
+        rest = (name for name in set(id_files).difference(trained) if not is_named_held_out(name))
         taken = sorted([*trained, *(name for name in rest if name in indexed or _has_index(listing, name))])
     else:
-        taken = [name for name in found if is_named or not HELD_OUT.search(name.lower())]
+        taken = [name for name in id_files if is_named or not HELD_OUT.search(name.lower())]
     if not taken and reading.is_validation:
-        taken = found
+        taken = id_files
     if not taken:
-        raise DataError(f"data.source '{source}' has only a {SPLIT} ({found[0]}); name a file to read it.")
+        raise DataError(f"data.source '{source}' has only a {SPLIT} ({id_files[0]}); name a file to read it.")
     for name in sorted(names.difference(taken, map(index_name, taken))):
         is_split = name in arrays and HELD_OUT.search(name.lower())
         reading.notes.add(Topic.LEFT, SPLIT if is_split else "beside token ids", name)

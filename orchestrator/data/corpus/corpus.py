@@ -1,4 +1,9 @@
-"""The interface of a corpus: documents in the same order on every participant."""
+"""Opens `data.source` as a *corpus*: an iterable of documents that have the same order on every participant.
+
+`open_corpus` chooses the kind: the standard library, a shipped example, a dataset of the Hub, a saved dataset, files of
+token ids, or files of text and rows. A corpus's *stamp* changes with its content, so that the cache of token ids can be
+looked up without reading the corpus.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +111,7 @@ def _opened(config: DataConfig, notes: Notes | None, columns: tuple[str, ...] = 
 
 
 def _held_out_files(config: DataConfig) -> Iterator[Hashable]:
+    """Yield the `file_key` of each file that the run validates or evaluates on."""
     for source in config.sources_left_out:
         if source in NAMED_SOURCES or _is_dataset(source):
             continue

@@ -1,4 +1,9 @@
-"""Finds the files that `data.source` names, on this machine or at an fsspec URL."""
+"""Finds the files that `data.source` names, on this machine or at an fsspec URL.
+
+The result is a `Listing`, which can open its files and be sent to a task on another node. Each file has a *mark*, such
+as an ETag or its times of change, by which the cache notices new content without reading it. A repository of the
+Hugging Face Hub is pinned to the commit that was listed.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +31,9 @@ from sharding.pretrained.retries import retried
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")
 _EVERYTHING = ["**", "*"]
 HUB_BLOCK = 2**26
-"""The Hub limits the number of requests, and not their bytes."""
+"""The bytes of one request to the Hub. They are many, since it limits the number of requests and not their bytes."""
 LISTINGS = 3
+"""How often a repository of the Hub is listed before giving up, if it keeps changing meanwhile."""
 _listed_commits: dict[str, str] = {}
 """Path on the Hub -> the commit whose listing its file system has cached."""
 
@@ -46,7 +52,7 @@ class FoundFile:
 
 @dataclass(frozen=True)
 class _Address:
-    """Is unpickled as the receiver's own instance of a file system."""
+    """Pickles a file system as its constructor's arguments, so that the receiver makes an instance of its own."""
 
     files: Any
 
@@ -74,7 +80,7 @@ class Listing:
     """The address that takes the place of `hub_root` in a download from that commit."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """The Hub's file system would take the listing of the whole dataset along, to each task of a cluster."""
+        """Pickle without the Hub file system's cache, which would send the whole dataset's listing to each task."""
         files = self.file_system
         return Listing, (
             _Address(files) if _is_hub(files) else files,
@@ -157,15 +163,15 @@ def _literal_beginning(path: str) -> tuple[str, list[str]]:
 
     `*.txt` stays a pattern if there is a file of that name, which a mistake in a shell leaves easily.
     """
-    there = os.sep
+    existing = os.sep
     parts = [part for part in path.split(os.sep) if part]
     while parts:
-        below = os.path.join(there, parts[0])
+        below = os.path.join(existing, parts[0])
         if not os.path.lexists(below) or ("*" in parts[0] and not os.path.isdir(below)):
             break
-        there = below
+        existing = below
         parts.pop(0)
-    return there, parts
+    return existing, parts
 
 
 class _Walk:
@@ -220,7 +226,7 @@ class _Walk:
                         yield path
 
     def _is_folder(self, entry: os.DirEntry[str], folder: str) -> bool | None:
-        """Return None for a link that leads to itself."""
+        """Whether an entry is a folder; None for a link that leads to itself."""
         try:
             return entry.is_dir()
         except OSError as error:
@@ -247,7 +253,7 @@ class _Walk:
 
 
 def _is_file(path: str) -> bool:
-    """Raises OSError for a broken link: the text behind it is missing."""
+    """Whether a path is a regular file. Raises OSError for a broken link, since the text behind it is missing."""
     return stat.S_ISREG(os.stat(path).st_mode)
 
 
@@ -256,7 +262,10 @@ def _is_hub(files: Any) -> bool:
 
 
 def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
-    """Paths keep the name of their branch, so that a commit which changes no data file leaves caches valid."""
+    """List files on the Hub, and pin the listing to the commit that was current both before and after it.
+
+    Paths keep the name of their branch, so that a commit which changes no data file leaves caches valid.
+    """
     from huggingface_hub import HfApi, hf_hub_url
 
     limit_timeouts()
@@ -280,15 +289,16 @@ def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
 
 
 def _list_remote(files: Any, path: str, selection: Selection | None) -> Listing:
+    """List the files at a URL with one search, and then apply `selection` to their folders and names."""
     if path.startswith(("http://", "https://")):  # or the end of a signature would count as the file's name
         place, mark, query = path.partition("?")
         path = place + mark + query.replace("/", "%2F")
-    found = {file.path: file for file in _find_remote(files, path)}
-    if selection is None or list(found) == [path]:
-        return Listing(files, "", sorted(found), found)
+    by_path = {file.path: file for file in _find_remote(files, path)}
+    if selection is None or list(by_path) == [path]:
+        return Listing(files, "", sorted(by_path), by_path)
     root = "".join(f"{part}/" for part in takewhile(lambda part: not has_magic(part), path.rstrip("/").split("/")))
-    root = root if all(name.startswith(root) for name in found) else ""
-    names = sorted(name.removeprefix(root) for name in found)
+    root = root if all(name.startswith(root) for name in by_path) else ""
+    names = sorted(name.removeprefix(root) for name in by_path)
     entries: dict[str, set[str]] = defaultdict(set)
     for name in names:
         for folder in _folders_of(name):
@@ -300,7 +310,7 @@ def _list_remote(files: Any, path: str, selection: Selection | None) -> Listing:
             selection.leave(name, reason)
         else:
             taken.append(name)
-    return Listing(files, root, selection.of_dataset(root, taken), found)
+    return Listing(files, root, selection.of_dataset(root, taken), by_path)
 
 
 def _folders_of(name: str) -> list[str]:
@@ -309,13 +319,13 @@ def _folders_of(name: str) -> list[str]:
 
 def _find_remote(files: Any, path: str) -> Iterator[FoundFile]:
     try:
-        found = {path: files.info(path)}
+        infos = {path: files.info(path)}
     except FileNotFoundError:
-        found = files.glob(_with_literal_folders(files, path), detail=True)
+        infos = files.glob(_with_literal_folders(files, path), detail=True)
     else:
-        if found[path]["type"] == "directory":
-            found = files.find(path, detail=True)
-    for name, info in found.items():
+        if infos[path]["type"] == "directory":
+            infos = files.find(path, detail=True)
+    for name, info in infos.items():
         if info["type"] == "file" and ("/." not in name or "/." in path):
             mark = next((str(info[key]) for key in _CONTENT_MARKS if info.get(key)), "")
             yield FoundFile(name, info["size"] or 0, mark)

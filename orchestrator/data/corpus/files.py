@@ -1,4 +1,9 @@
-"""Files of text, JSON, CSV and Parquet, also compressed, from this machine or any fsspec URL."""
+"""The usual corpus: files of text, JSON, CSV and Parquet, also compressed, from this machine or any fsspec URL.
+
+`TextFiles` reads the files that `selection.py` has taken, one after the other, each with the reader of its format. A
+file that is one damaged document, or a chat without the wanted person, is left out with a note, unless all files are.
+The corpus's *stamp* is a hash of the files' metadata, which is part of its key in the cache of token ids.
+"""
 
 from __future__ import annotations
 
@@ -87,9 +92,9 @@ class TextFiles:
                 why = str(error).removeprefix(path).partition(";")[0].removesuffix(", or leave it out.").strip()
                 self._reading.notes.add_all([(Topic.LEFT, f"it {why}")], path.rpartition("/")[2])
             except Exception:
-                with readable(path):  # only now, as it would take a tenth of a small file's time
+                with readable(path):  # converts the error; around each file it would take a tenth of a small one's time
                     raise
-        if refused is not None and refusals > number and not self.is_part:
+        if refused is not None and refusals > number and not self.is_part:  # every file was refused
             raise refused
 
     def stamp(self) -> str | None:
@@ -119,6 +124,7 @@ class TextFiles:
 
     @cached_property
     def _starts(self) -> array.array[int]:
+        """The offset of each file in all stored bytes, and last their total."""
         with readable(f"data.source '{self._source}'"):
             sizes = (file.size for file in map(self._listing.describe, self._each_name()))
             return array.array("q", accumulate(sizes, initial=0))
@@ -144,7 +150,7 @@ class TextFiles:
         return dataclasses.replace(self._reading, rated_down=read_ratings(ratings, ratings_path(path)))
 
     def _each_name(self) -> Iterator[str]:
-        return (found[0] for found in re.finditer(r"[^\0]+", self._names))
+        return (name[0] for name in re.finditer(r"[^\0]+", self._names))
 
     def _open(self, path: str) -> BinaryIO:
         if self._listing.remote is None:
@@ -207,12 +213,12 @@ def selected_files(source: str, reading: Reading) -> Listing:
 def read_whole(source: str, limit: int = MAX_WHOLE) -> bytes:
     """Return the content of one file of text, decompressed. Raises DataError, also above `limit` bytes."""
     with readable(source):
-        file_system, found = find_files(source)
-        if len(found) != 1:
+        file_system, files = find_files(source)
+        if len(files) != 1:
             raise DataError(f"'{source}' is no file.")
-        with file_system.open(found[0].path, "rb", compression="infer") as stream:
+        with file_system.open(files[0].path, "rb", compression="infer") as stream:
             try:
-                return read_small(stream, limit, found[0].size or 0)
+                return read_small(stream, limit, files[0].size or 0)
             except WrongFileError as error:
                 raise DataError(f"'{source}' {error}.") from error
 

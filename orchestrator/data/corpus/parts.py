@@ -1,5 +1,7 @@
 """Divides a corpus into parts that can be read independently, and whose documents are those of the whole, in order.
 
+`tessera tokenize` gives each part to a task of its own.
+
 The division takes only the names and sizes of the files. Small files share a part. A large one has several if it is
 Parquet or uncompressed JSON Lines; each of them finds its own rows.
 """
@@ -29,13 +31,14 @@ from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.rows.documents import Document
 
 _FILE_COST = 2**12
-"""What opening a file takes, in bytes of reading."""
+"""The cost of opening a file, as the number of bytes that could be read in that time."""
 _DIVISIBLE = (".jsonl", ".ndjson", ".jsonlines", ".parquet")
 _REMOTE_BLOCK = 2**23
-"""A range is read in three places, and s3fs would fetch 50 MB at each."""
+"""The block size for remote files. A range is read in three places, and s3fs would fetch 50 MB at each."""
 _BETWEEN_ROWS = re.compile(rb"\}(?:\r?\n){1,2}\{")
 """Valid JSON has this only between two values at its top level: a text has no line break, and a list has commas."""
 _LONGEST_GAP = 6
+"""The length of the longest match of `_BETWEEN_ROWS`, by which the searched blocks overlap."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +68,8 @@ class Part:
 
 def divide(corpus: Corpus, config: DataConfig, part_bytes: int) -> list[Part]:
     """Return the parts of a corpus, of about `part_bytes` each where the format allows it. Raises DataError."""
-    if not isinstance(corpus, TextFiles) or names_person(config.field):  # only the whole needs to have answers
+    # With `data.field=from:NAME`, a single part may have no answers of that person, which only the whole must have.
+    if not isinstance(corpus, TextFiles) or names_person(config.field):
         return [Part(None, 0)]
     listing = corpus.listing()
     parts: list[Part] = []
@@ -73,11 +77,11 @@ def divide(corpus: Corpus, config: DataConfig, part_bytes: int) -> list[Part]:
         for names, size in _groups(listing, part_bytes):
             paths = (listing.folder + name for name in names)
             remote = listing.remote and {path: listing.remote[path] for path in paths}
-            own = replace(listing, names=names, remote=remote)
+            group = replace(listing, names=names, remote=remote)
             may_divide = len(names) == 1 and names[0].lower().endswith(_DIVISIBLE)
             ranges = max(1, size // part_bytes) if may_divide else 1
             is_saved = isinstance(corpus, SavedDataset)
-            parts += (Part(own, size // ranges, index, ranges, is_saved) for index in range(ranges))
+            parts += (Part(group, size // ranges, index, ranges, is_saved) for index in range(ranges))
     return parts
 
 
@@ -109,18 +113,18 @@ class _FileRange(TextFiles):
         path = self._listing.folder + next(self._each_name())
         with readable(path), self._open(path) as file:
             expect(file, [] if path.lower().endswith(".parquet") else [(0, BLOCK_BYTES)])  # to recognise the format
-            found = divisible_format(file, self._field, path, self._reading)
+            file_format = divisible_format(file, self._field, path, self._reading)
             file.seek(0)
-            if found is JSON and not has_rows_in_sequence(file, self._field, path):
-                found = None
-            if found is not None:
+            if file_format is JSON and not has_rows_in_sequence(file, self._field, path):
+                file_format = None
+            if file_format is not None:
                 self._position = 0, file
-                self._reading.notes.add(Topic.TAKEN, found.name, path.rpartition("/")[2], int(part.index == 0))
-            if found is PARQUET:
+                self._reading.notes.add(Topic.TAKEN, file_format.name, path.rpartition("/")[2], int(part.index == 0))
+            if file_format is PARQUET:
                 yield from read_parquet(file, self._field, path, self._reading, (part.index, part.count))
-            elif found is JSON:
+            elif file_format is JSON:
                 yield from self._lines(file, path)
-        if found is None and part.index == 0:
+        if file_format is None and part.index == 0:
             yield from super().__iter__()
 
     def stamp(self) -> str | None:
@@ -138,6 +142,7 @@ class _FileRange(TextFiles):
         return self._listing.open(path, _REMOTE_BLOCK)
 
     def _lines(self, file: BinaryIO, path: str) -> Iterator[Document]:
+        """Yield the documents of a range of JSON Lines. Both ends move on to the next row, so neighbours agree."""
         part = self._part
         low = part.index * part.size
         high = low + part.size if part.index + 1 < part.count else None
@@ -154,12 +159,13 @@ class _FileRange(TextFiles):
 def _next_row(file: BinaryIO, low: int, high: int | None) -> int | None:
     """Return the beginning of the row after the first one that ends in this range; None if there is none."""
     step = min(BLOCK_BYTES, PROBE_BYTES)
-    for offset in count(low, step) if high is None else range(low, high, step):
+    offsets = count(low, step) if high is None else range(low, high, step)
+    for offset in offsets:
         file.seek(offset)
         if not (block := file.read(step + _LONGEST_GAP)):
             break
-        if found := _BETWEEN_ROWS.search(block):
-            return offset + found.end() - 1 if high is None or offset + found.start() < high else None
+        if gap := _BETWEEN_ROWS.search(block):
+            return offset + gap.end() - 1 if high is None or offset + gap.start() < high else None
     return None
 
 

@@ -28,10 +28,14 @@ def saved_files(listing: Listing, source: str, reading: Reading) -> Listing | No
     """Return the Arrow files of a saved dataset, or of its train split, in their order; None for other files."""
     states = [name for name in listing.names if name.endswith(_STATE) and name.count("/") <= 1]
     folders = [name.removesuffix(_STATE) for name in states if name.rpartition("/")[2] == _STATE]
-    folders = [one for one in folders if any(n.startswith(one) and n.endswith(".arrow") for n in listing.names)]
+    folders = [
+        candidate
+        for candidate in folders
+        if any(n.startswith(candidate) and n.endswith(".arrow") for n in listing.names)
+    ]
     if not folders:
         return None
-    folder = next((one for one in ("", "train/") if one in folders), None)
+    folder = next((candidate for candidate in ("", "train/") if candidate in folders), None)
     if folder is None:
         raise DataError(
             f"data.source '{source}' has saved datasets, but none is called train; name one, such as "
@@ -48,7 +52,7 @@ def saved_files(listing: Listing, source: str, reading: Reading) -> Listing | No
 
 
 class SavedDataset(TextFiles):
-    """The rows of the result of `saved_files`."""
+    """A corpus of the rows in the Arrow files that `saved_files` has returned."""
 
     @cached_property
     def columns(self) -> list[str]:
@@ -101,4 +105,4 @@ class SavedDataset(TextFiles):
             yield ipc.open_stream(file)
 
     def _check_name(self, path: str) -> None:
-        """All are Arrow files."""
+        """Accept any name, since all are Arrow files."""

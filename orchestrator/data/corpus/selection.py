@@ -1,4 +1,8 @@
-"""Decides which files of a folder or pattern are no corpus. A file that `data.source` names itself is always read.
+"""Decides which files of a folder or pattern are not training data. A file that `data.source` names is always read.
+
+Folders have more than a corpus: system files, models, Tessera's own outputs, a dataset's *card* (its README.md) and its
+test split. The search for files (`file_search.py`) asks a `Selection` about each file and folder, and then about the
+whole list. Whatever is left out is noted with its reason, which the start of a run prints.
 
 Only names, content and `data.validation` decide, so all machines select the same files. That rules out the
 optional package `datasets`, whose choice may change with its version, and which takes Dolma's attributes and lists of
@@ -76,7 +80,10 @@ _CARD_BEGINNING = re.compile(
 
 
 class Selection:
-    """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
+    """Says which files and folders to leave out, and why.
+
+    Each `of_...` method takes the folder that is searched, with its last slash, and paths relative to it.
+    """
 
     def __init__(self, file_system: Any, reading: Reading, source: str = "") -> None:
         self._file_system = file_system
@@ -100,8 +107,10 @@ class Selection:
         self._has_card |= path == CARD
         if name.endswith(".txt") and not name.startswith("~$") and name.count(".") == 1:  # most files of a large corpus
             return ""
-        if found := _ANY_FILE.fullmatch(name):
-            return list(_FILES)[int(str(found.lastgroup)[1:])]
+        if match := _ANY_FILE.fullmatch(name):
+            # The group `n<i>` that has matched belongs to reason i.
+            return list(_FILES)[int(str(match.lastgroup)[1:])]
+        # A YAML file is left out if it is a config of Tessera.
         if name.endswith((".yaml", ".yml")):
             sections = set(re.findall(rb"^(\w+):", self._peek(root + path), re.MULTILINE))
             is_config = sections <= _SECTIONS and sections - {b"model", b"data"}
@@ -120,6 +129,7 @@ class Selection:
         if _CHECKPOINT.fullmatch(name):
             return OWN
         inside = set(entries())
+        # Recognise the folders that Tessera writes by the files in them.
         if above[-1:] == ["outputs"] and inside & {"metrics.jsonl", *_REPORT_FILES}:
             return OWN
         if ("metrics.jsonl" in inside and inside & _REPORT_FILES) or {"roster.json", "owner"} <= inside:
@@ -133,14 +143,18 @@ class Selection:
             "work-job.receipt",
         }:
             return OWN
-        if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
+        if name == "runs" and any(
+            b'"process_table"' in self._peek(root + path + entry) for entry in sorted(inside)[-3:]
+        ):
             return OWN
         if name == "wandb" and inside & {"logs", "latest-run", "debug.log"}:
             return OWN
         if inside & {"pyvenv.cfg", "conda-meta"}:
             return "Python environment"
-        is_model = any(one.endswith(".safetensors") or one == "tokenizer_config.json" for one in inside)
-        return _MODEL if is_model and not any(one.endswith((".jsonl", ".csv", ".parquet")) for one in inside) else ""
+        is_model = any(entry.endswith(".safetensors") or entry == "tokenizer_config.json" for entry in inside)
+        return (
+            _MODEL if is_model and not any(entry.endswith((".jsonl", ".csv", ".parquet")) for entry in inside) else ""
+        )
 
     def of_dataset(self, root: str, paths: list[str]) -> list[str]:
         """Return the paths without what a dataset has beside its training data: its card and its other splits.
@@ -200,7 +214,10 @@ class Selection:
         )
 
     def _report_choices(self, root: str, choices: dict[str, list[str]]) -> None:
-        """Refuse a dataset of the Hub, where all configurations may be terabytes. A folder has what its owner chose."""
+        """Warn that a dataset has several configurations and no default. Raises DataError for one on the Hub.
+
+        There, all configurations together may be terabytes, whereas a folder has what its owner has chosen.
+        """
         name = min(choices, key=lambda name: len(choices[name]))
         protocol = self._source[: self._source.index("://") + 3] if "://" in self._source else ""
         setting = shlex.quote(f"data.source={protocol}{root}{choices[name][0]}")
@@ -213,7 +230,7 @@ class Selection:
         self._notes.add(Topic.CONFIGURATIONS, _listed(choices), advice)
 
     def _peek(self, path: str, size: int = PEEKED_BYTES) -> bytes:
-        """Return the beginning of a file. Why one cannot be read is said when it is read."""
+        """Return the beginning of a file, or nothing if it cannot be read. Reading it later reports why."""
         try:
             return bytes(self._file_system.cat_file(path, 0, size)) if self._file_system.isfile(path) else b""
         except OSError:

@@ -1,4 +1,10 @@
-"""Recognises what a published dataset, or its download, has beside its documents."""
+"""Recognises what a published dataset, or its download, has beside its documents.
+
+Such *side files* are licences, checksums, lists of addresses, statistics, scripts, and arrays of labels or masks.
+`Selection.of_dataset` leaves them out. The same names may be part of a person's own texts, so most rules apply only if
+the other files look like a dataset: files of rows (JSON, CSV, Parquet), or numbered or compressed *shards* of text.
+`peek` returns the beginning of a file.
+"""
 
 from __future__ import annotations
 
@@ -69,19 +75,21 @@ def side_files(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
         return _beside_text_shards(paths, peek)
     others = [path for path in paths if path not in rows]
     side = _lists_and_bookkeeping(others, lambda path: _is_list(peek(path)))
-    packed = {path for path in rows if COMPRESSED.search(path.lower()) or path.lower().endswith(".parquet")}
-    loose = rows - packed
-    if packed and len(loose) <= _MAX_PEEKED:
-        depth = min(path.count("/") for path in packed)
+    compressed = {path for path in rows if COMPRESSED.search(path.lower()) or path.lower().endswith(".parquet")}
+    loose = rows - compressed
+    if compressed and len(loose) <= _MAX_PEEKED:
+        depth = min(path.count("/") for path in compressed)
         side |= {path for path in loose if _describes_rows(path, path.count("/") < depth, peek)}
     side |= _attributes(rows)
-    if packed:
+    if compressed:
         side |= {path for path in others if _ABOUT_DOWNLOAD.fullmatch(_name(path))}
     described = set(filter(_is_card_or_script, others))
-    described |= _of_pipeline(packed, others)
+    described |= _of_pipeline(compressed, others)
     if side.union(described).issuperset(others):  # among a person's texts, a README or a script is one of them
         return side | described
-    return side | {path for path in described if is_about(path)} if packed else set()
+    if not compressed:
+        return set()
+    return side | {path for path in described if is_about(path)}
 
 
 def _beside_text_shards(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
@@ -120,13 +128,13 @@ def _lists_and_bookkeeping(paths: Sequence[str], is_list: Callable[[str], bool])
 
     None are returned if too many other files show that they are part of a corpus of texts.
     """
-    found = set()
+    side = set()
     for seen, path in enumerate(paths, start=1):
         if _BOOKKEEPING.fullmatch(_name(path)) or is_list(path):
-            found.add(path)
-        elif seen - len(found) > _MAX_PEEKED:
+            side.add(path)
+        elif seen - len(side) > _MAX_PEEKED:
             return set()
-    return found
+    return side
 
 
 def address_lists(paths: Sequence[str], peek: Callable[[str], bytes]) -> list[str]:
@@ -212,6 +220,7 @@ def _name(path: str) -> str:
 
 
 def _is_list(beginning: bytes) -> bool:
+    """Whether a file's beginning has only lines of addresses, checksums or file names. A cut last line is ignored."""
     lines = beginning.removeprefix(b"\xef\xbb\xbf").splitlines()
     is_cut = len(beginning) >= PEEKED_BYTES and len(lines[-1]) <= _MAX_LISTED
     whole = lines[:-1] if is_cut else lines

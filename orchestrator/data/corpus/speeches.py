@@ -20,7 +20,7 @@ def speech_files() -> str:
 
     Raises DataError if the package is not installed.
     """
-    found = find_spec(PACKAGE)
-    if found is None or found.origin is None:
+    spec = find_spec(PACKAGE)
+    if spec is None or spec.origin is None:
         raise DataError(f"The text {EXAMPLE_SPEECHES} is not installed. Install it with: pip install {REQUIREMENT}")
-    return os.path.join(glob.escape(os.path.dirname(found.origin)), "data", "speeches", FILES)
+    return os.path.join(glob.escape(os.path.dirname(spec.origin)), "data", "speeches", FILES)

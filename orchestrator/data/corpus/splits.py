@@ -1,4 +1,7 @@
-"""Tells which files of a dataset are of which split: by its card, or by their names, whatever their compression.
+"""Tells which files of a dataset are of which split (train, validation, test), so that only the first is trained on.
+
+`Selection.of_dataset` asks in two ways: `train_files` reads the dataset's *card*, the README.md whose YAML header lists
+configurations and their splits, and `held_out_files` goes by the files' names, whatever their compression.
 
 The card is read as the `datasets` package does. It matters because a repository often has its documents several times:
 FineWeb's `sample/` repeats parts of its `data/`.
@@ -104,9 +107,11 @@ def _paired_splits(paths: Sequence[str]) -> set[str]:
 
 def _held_out(names: Sequence[str]) -> set[str]:
     """Return the held-out ones among the files of data in a folder. The names are those of `_plain`."""
+    # Collect what the other files show: the shapes of the names with `train`, the folders that have a train split with
+    # a given ending, and the names of numbered parts.
     trained = {_shape(name, _TRAIN_OR_SET) for name in names if _TRAIN_OR_SET.search(name)}
     has_trained_rows = any(map(ROWS.fullmatch, trained))
-    divided = {(name[: found.start()], _ending(name)) for name in names for found in _TRAIN_SPLIT.finditer(name)}
+    divided = {(name[: split.start()], _ending(name)) for name in names for split in _TRAIN_SPLIT.finditer(name)}
     # C4's languages and many downloads have parts without `train` in their names.
     parts = {_numberless(name) for name in names if _is_part(name)}
     above_parts = {part[: start.start()] for part in parts for start in re.finditer("(?<![^/])", part)}
@@ -129,6 +134,7 @@ def _held_out(names: Sequence[str]) -> set[str]:
 
 
 def _plain(path: str) -> str:
+    """Return a path in lower case, and without the endings of compression."""
     return COMPRESSED.sub("", path.lower())
 
 
@@ -138,6 +144,7 @@ def _is_data(path: str) -> bool:
 
 
 def _is_part(path: str) -> bool:
+    """Whether a path is that of a numbered file of rows, and names no held-out split."""
     return bool(ROWS.fullmatch(path) and _NUMBERED.search(path)) and not HELD_OUT.search(path)
 
 
@@ -147,14 +154,15 @@ def _ending(path: str) -> str:
 
 
 def _numberless(path: str) -> str:
+    """Replace each number or hash by 0, so that the parts of one split get the same name."""
     return re.sub(r"[0-9a-f]{16}|\d+", "0", path)
 
 
 def _shape(path: str, split: re.Pattern[str]) -> str:
     """Return what the files of all splits have in common: `data/*-0-of-0.parquet`, or `data/*/.txt`."""
     starred = split.sub("*", path)
-    folder, found, rest = f"/{starred}".partition("/*/")
-    return f"{folder}/*/{_ending(rest)}" if found else _numberless(starred)
+    folder, star, rest = f"/{starred}".partition("/*/")
+    return f"{folder}/*/{_ending(rest)}" if star else _numberless(starred)
 
 
 @dataclass(frozen=True)

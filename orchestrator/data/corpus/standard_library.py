@@ -69,7 +69,9 @@ def _readable() -> Iterator[None]:
 
 def _sources(folder: Path, prefix: str, *, top: bool = False) -> Iterator[str]:
     """Yield the relative posix paths of the files that count, below `folder`."""
-    for entry in folder.iterdir() if folder.is_dir() else ():
+    if not folder.is_dir():
+        return
+    for entry in folder.iterdir():
         if top and not _is_ours(entry.name):
             continue
         if entry.suffix == ".py":
@@ -79,5 +81,6 @@ def _sources(folder: Path, prefix: str, *, top: bool = False) -> Iterator[str]:
 
 
 def _is_ours(name: str) -> bool:
+    """Whether a top-level file or folder is a module of the standard library that all distributions ship."""
     module = name.removesuffix(".py")
     return module in sys.stdlib_module_names and module not in _SPLIT_OFF

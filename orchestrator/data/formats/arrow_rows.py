@@ -11,7 +11,7 @@ import numpy as np
 
 def arrow_rows(batch: Any, *, as_arrays: bool) -> Iterator[dict[str, Any]]:
     """Yield the rows. With `as_arrays`, a list of numbers is an array, so that no number becomes an object."""
-    columns = [(as_arrays and _arrays(column)) or column.to_pylist() for column in batch.columns]
+    columns = [(_arrays(column) if as_arrays else None) or column.to_pylist() for column in batch.columns]
     names = batch.schema.names
     for cells in zip(*columns, strict=True):
         yield dict(zip(names, cells, strict=True))
@@ -27,8 +27,12 @@ def _arrays(column: Any) -> list[Any] | None:
         widths = np.unique(values.value_lengths().to_numpy())
         if len(widths) != 1 or not widths[0]:
             return None
-        values, shape = values.flatten(), (-1, widths[0])
-    if values.null_count or (numbers := values.to_numpy(zero_copy_only=False)).dtype.kind not in "biuf":
+        values = values.flatten()
+        shape = (-1, widths[0])
+    if values.null_count:
+        return None
+    numbers = values.to_numpy(zero_copy_only=False)
+    if numbers.dtype.kind not in "biuf":
         return None
     numbers = numbers.reshape(shape)
     ends = np.cumsum(column.value_lengths().to_numpy()).tolist()

@@ -13,14 +13,15 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.formats.streams import blocks_of, stream_of
 
 MAX_RATIO = 200
-"""Text shrinks 3 to 10 times and logs up to 100 times, but one repeated character 1,000 times and more."""
+"""The most by which a file may grow. Text shrinks 3 to 10 times and logs up to 100 times, but one repeated character
+1,000 times and more."""
 FREE_BYTES = 128 * 2**20
 """The bytes by which a file may exceed `MAX_RATIO`."""
 _COUNTED_BLOCK = 2**12
 
 
 def _open_zstandard(stream: BinaryIO) -> Any:
-    """Accept the windows of `zstd --long=31`, in which Reddit's dumps come. fsspec's reader stops at 128 MiB."""
+    """Open a stream of zstd, also with the windows of `--long=31`, as Reddit's dumps have. fsspec stops at 128 MiB."""
     window = zstd.DecompressionParameter.window_log_max
     return zstd.ZstdFile(stream, options={window: window.bounds()[1]})
 
@@ -58,7 +59,7 @@ def _grows_too_much(path: str, kind: type[DataError] = DataError) -> DataError:
 
 
 class _Source:
-    """The blocks of the compressed file, and what has happened while they were read."""
+    """Yields the blocks of the compressed file, counts their bytes, and records whether reading them has failed."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -76,6 +77,7 @@ class _Source:
 
 
 def _checked(content: BinaryIO, source: _Source, path: str, kind: type[DataError]) -> Iterator[bytes]:
+    """Yield the decompressed blocks, and turn the decompressor's errors into `kind`."""
     try:
         yield from blocks_of(content)
     except Exception as error:  # each decompressor has its own errors, and some use OSError

@@ -16,7 +16,8 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.formats.streams import blocks_of, split_beginning, stream_of
 
 SAMPLE_BYTES = 2**16
-"""Examined to tell text from other content. More take time; fewer miss the control characters of a binary file."""
+"""The bytes that are examined to tell text from other content. More take time; fewer miss the control characters of a
+binary file."""
 _BYTE_ORDER_MARKS = {  # UTF-32 before UTF-16, whose mark is the beginning of the other
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32",
@@ -88,6 +89,7 @@ def _converted(blocks: Iterable[bytes], path: str, encoding: str) -> Iterator[by
             if converts is None and _NOT_PLAIN.search(block):
                 text = block.decode("utf-8", "replace")
                 invalid = text.count("\ufffd")
+                # Convert if at least one in 20 of the characters beyond ASCII is invalid as UTF-8.
                 converts = 20 * invalid >= len(text) - len(text.encode("ascii", "ignore"))
             converted = decoder.decode(block).encode("utf-8", "replace") if converts else block
             line += converted.count(b"\n")

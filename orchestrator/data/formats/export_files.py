@@ -1,4 +1,8 @@
-"""Finds the chats among the files of a chat program's export, which is a zip archive or a folder."""
+"""Finds the chats among the files of a chat program's export, which is a zip archive or a folder.
+
+Exports of ChatGPT, Claude, Telegram and WhatsApp come with *companions*: account data, ratings and media. Those must
+not be trained on, so the selection of a folder's files and the reader of archives both ask `exports_in`.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,7 @@ def exports_in(paths: Collection[str], peek: Callable[[str], bytes]) -> tuple[se
     for path in sorted(filter(_ANY_CHATS.fullmatch, paths)):
         folder = path[: path.rfind("/") + 1]
         if _CONVERSATIONS.fullmatch(path) and _OF_ASSISTANT.search(peek(path)):
+            # With the account's files, the folder is a whole export, and all else in it is a companion.
             is_whole = any(folder + name in paths for name in _ACCOUNT_FILES)
             companions[folder] = re.compile(".*" if is_whole else re.escape(RATINGS))
         elif _TELEGRAM.fullmatch(path) and _OF_TELEGRAM.search(peek(path)):

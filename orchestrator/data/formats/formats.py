@@ -1,4 +1,7 @@
-"""The table of file formats: how each is recognised, and its reader or what to do instead.
+"""Recognises the format of one file and reads it. `FORMATS` has each format with its reader, or advice for the user.
+
+`read_file` decompresses a file, finds its format by the name's ending or by its first bytes (the format's *mark*),
+converts text to UTF-8, lets `sniffing.py` look for rows or chats in it, and calls the reader. `field` is `data.field`.
 
 The table names each reader, and imports it for the first file of its format. So a corpus of plain text loads no other
 one. A new format is a function like `text.read_text` and a line in `FORMATS`.
@@ -28,7 +31,7 @@ from orchestrator.data.rows.embedded_pictures import may_have_pictures
 from sharding.extensions import Hook
 
 _BEGINNING_BYTES = 2**16
-"""Read to recognise a format."""
+"""The bytes that are read to recognise a format."""
 _POINTER = re.compile(rb"version https://(git-lfs|hawser)\.github\.com/spec/v1\s+oid |/annex/objects/\w+-s\d+")
 _UNUSUAL = bytes(set(range(32)) - set(b"\t\n"))
 _WEB_PAGE = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
@@ -132,8 +135,8 @@ FORMATS = (
 )  # fmt: skip
 _CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
 """The formats, by `data.format`."""
-_BY_ENDING = {ending: each for each in FORMATS for ending in each.endings}
-_MARKED = [(each, each.mark) for each in FORMATS if each.mark is not None]
+_BY_ENDING = {ending: file_format for file_format in FORMATS for ending in file_format.endings}
+_MARKED = [(file_format, file_format.mark) for file_format in FORMATS if file_format.mark is not None]
 _ANY_MARK = _begins(b"|".join(beginning.pattern for _, beginning in _MARKED))
 
 
@@ -154,47 +157,50 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
         reading.notes.add(Topic.LEFT, "empty", file)
         return
 
-    found = _recognise(beginning, path, name, reading)
-    if not found.reader:
-        raise _unreadable(found, path)
-    if found.mark is None:
+    file_format = _recognise(beginning, path, name, reading)
+    if not file_format.reader:
+        raise _unreadable(file_format, path)
+    # A format without a mark is some kind of text, whose content may say more than its name.
+    if file_format.mark is None:
         beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)
-        if found is TEXT and sniffing.OWN_BEGINNING.match(beginning):
+        if file_format is TEXT and sniffing.OWN_BEGINNING.match(beginning):
             reading.notes.add(Topic.LEFT, sniffing.OWN, file)
             return
         if name.endswith(".doc") and is_binary(beginning):
             raise BadDocumentError(f"{path} is in an old format of a word processor; save a copy as .docx.")
-        found = _CHOSEN.get(reading.format) or _kind_of_text(found, beginning, field, path, name)
-        if found is JSON and sniffing.is_messenger_json(beginning, field):
-            found = MESSENGER
-        if found is POSTS and sniffing.stack_exchange_table(beginning, name) not in ("posts", "comments"):
+        file_format = _CHOSEN.get(reading.format) or _kind_of_text(file_format, beginning, field, path, name)
+        if file_format is JSON and sniffing.is_messenger_json(beginning, field):
+            file_format = MESSENGER
+        if file_format is POSTS and sniffing.stack_exchange_table(beginning, name) not in ("posts", "comments"):
             reading.notes.add(Topic.LEFT, "beside Stack Exchange's posts", file)
             return
     elif raw.seekable():  # these formats have their index at the end, and need not be copied then
         stream = raw
 
-    if reading.columns and found not in (JSON, TABLE, PARQUET):
-        raise no_columns(path, reading.columns, f"the format '{found.name}'")
-    field = _field_of(found, field, path)
-    reading.notes.add(Topic.TAKEN, found.name, file, int(found is not ARCHIVE))
+    if reading.columns and file_format not in (JSON, TABLE, PARQUET):
+        raise no_columns(path, reading.columns, f"the format '{file_format.name}'")
+    field = _field_of(file_format, field, path)
+    reading.notes.add(Topic.TAKEN, file_format.name, file, int(file_format is not ARCHIVE))
     try:
-        yield from found.read(stream, field, path, reading)
+        yield from file_format.read(stream, field, path, reading)
     except DataError as error:
-        if found not in (JSON, TABLE):
+        if file_format not in (JSON, TABLE):
             raise
         if is_binary(beginning):  # the parser only names a symptom
             raise not_text(path) from None
         if reading.format == "auto" and _named(name) is None:
             sentence = str(error).removesuffix(".")
-            raise DataError(f"{sentence} (it looks like {found.name}; data.format=text reads it as text).") from None
+            raise DataError(
+                f"{sentence} (it looks like {file_format.name}; data.format=text reads it as text)."
+            ) from None
         raise
 
 
-def _field_of(found: Format, field: str, path: str) -> str:
+def _field_of(file_format: Format, field: str, path: str) -> str:
     """Return what `data.field` means for a file. Raises DataError if it names a person, and the file is no chat."""
-    if not names_person(field) or found in (MESSENGER, WHATSAPP, ARCHIVE):
+    if not names_person(field) or file_format in (MESSENGER, WHATSAPP, ARCHIVE):
         return field
-    if found in (TEXT, PDF, WORD, MAILBOX, ARTICLES, POSTS):
+    if file_format in (TEXT, PDF, WORD, MAILBOX, ARTICLES, POSTS):
         raise DataError(
             f"{path} is no export of WhatsApp, Telegram, Discord or Messenger, which data.field={field} is for; "
             "leave it out, or give it a place of its own in data.mix."
@@ -204,7 +210,7 @@ def _field_of(found: Format, field: str, path: str) -> str:
 
 def check_archive(file: BinaryIO, path: str) -> None:
     """Raise DataError unless a zip archive is the export of a chat program."""
-    with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # the second: a password
+    with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # RuntimeError: a password
         if chats_in(archive):
             return
     raise _unreadable(Format(ARCHIVE.name, advice=_UNPACK), path)
@@ -215,11 +221,11 @@ def divisible_format(file: BinaryIO, field: str, path: str, reading: Reading) ->
     name = path.rpartition("/")[2].lower()
     beginning = file.read(_BEGINNING_BYTES)
     check_pointer(beginning, path)
-    found = _recognise(beginning, path, name, reading)
-    if found is PARQUET:
-        return found
+    file_format = _recognise(beginning, path, name, reading)
+    if file_format is PARQUET:
+        return file_format
     is_plain = beginning.startswith(b"{") and b"\0" not in beginning and not reading.encoding
-    if found is not JSON or not is_plain or _CHOSEN.get(reading.format, JSON) is not JSON:
+    if file_format is not JSON or not is_plain or _CHOSEN.get(reading.format, JSON) is not JSON:
         return None
     sniffing.check_form(beginning, field, path)
     return None if sniffing.is_messenger_json(beginning, field) else JSON
@@ -273,9 +279,9 @@ def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: 
 
 def check_name(path: str) -> None:
     """Raise DataError when a file's name says that it cannot be read, unless it is only one document."""
-    found = _named(path.lower())
-    if found is not None and found.advice and not _DOCUMENT.fullmatch(path):
-        raise _unreadable(found, path)
+    file_format = _named(path.lower())
+    if file_format is not None and file_format.advice and not _DOCUMENT.fullmatch(path):
+        raise _unreadable(file_format, path)
 
 
 def check_pointer(beginning: bytes, place: str) -> None:
@@ -297,11 +303,13 @@ def _recognise(beginning: bytes, path: str, name: str, reading: Reading) -> Form
         raise _error_kind(path)(
             f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself."
         )
-    found = named or next((each for each, mark in _MARKED if mark.match(beginning)), TEXT)
-    is_excerpt = found is WIKI and ".xml" not in name  # enwik8 and enwik9 are meant to be learned with their markup
-    if is_excerpt or (found in (WARC, WIKI) and reading.format == "text"):
+    file_format = named or next((candidate for candidate, mark in _MARKED if mark.match(beginning)), TEXT)
+    is_excerpt = (
+        file_format is WIKI and ".xml" not in name
+    )  # enwik8 and enwik9 are meant to be learned with their markup
+    if is_excerpt or (file_format in (WARC, WIKI) and reading.format == "text"):
         return TEXT
-    return found
+    return file_format
 
 
 def _named(name: str) -> Format | None:
@@ -309,12 +317,12 @@ def _named(name: str) -> Format | None:
 
 
 def _ending(name: str) -> str:
-    found = _ENDING.search(name)
-    return found[0] if found else ""
+    match = _ENDING.search(name)
+    return match[0] if match else ""
 
 
-def _unreadable(found: Format, path: str) -> DataError:
-    return _error_kind(path)(f"{path} is {found.name}: {found.advice}, or leave it out.")
+def _unreadable(file_format: Format, path: str) -> DataError:
+    return _error_kind(path)(f"{path} is {file_format.name}: {file_format.advice}, or leave it out.")
 
 
 def _error_kind(path: str) -> type[DataError]:

@@ -1,5 +1,8 @@
 """Reads rows of JSON in bounded memory: one after the other, in an array, or in a list inside one object.
 
+`_rows` tells these three forms apart by peeking at the first value, and `rows/rows.py` finds the document in each row.
+`field` is `data.field`, and a *place* is the file and line that an error names.
+
 Python's `json` parses every value, and `_Scanner` only feeds it. `ijson` cannot take its place: it refuses the `NaN` of
 an empty cell in pandas, and its fast parser makes another character of half an emoji, as in a tweet that was cut off.
 """
@@ -34,9 +37,10 @@ _MAX_MEMBERS = 10_000
 _CHAT_LEVELS = 4
 """Telegram's export of an account has its messages in `chats.list[n]`."""
 _LONG_TEXT = 200
-"""Characters of a member from which on it is likelier the text than a title."""
+"""The length from which a string in an object is more likely its text than a title."""
 _SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
 """White space, including what joined files have between their rows."""
+# Matches the first `MAX_VALUES` strings, commas and opening brackets of a text, if it has that many.
 _MANY_VALUES = re.compile(rf'(?:[^",\[{{]*+(?:"(?:[^"\\]++|\\.)*+"|[,\[{{])){{{MAX_VALUES}}}+', re.DOTALL)
 _CAUSES = {
     r"['\u201c\u201d]": 'it has quotes other than "',
@@ -97,7 +101,7 @@ def lists_of_messages(stream: BinaryIO, path: str) -> Iterator[Iterator[tuple[ob
 
 
 def _as_object(value: object) -> dict[str, object]:
-    """An element that is too large to be looked at is a whole chat."""
+    """Return an object as it is. Anything else, such as an element too large to peek at, counts as a whole chat."""
     return value if isinstance(value, dict) else {"messages": None}
 
 
@@ -136,6 +140,7 @@ def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[obj
 
 
 def _values(scanner: _Scanner) -> Iterator[tuple[object, str]]:
+    """Yield the remaining top-level values, each with its place."""
     while scanner.next():
         place = scanner.place
         yield scanner.value(), place
@@ -152,6 +157,7 @@ def _is_row(value: object, field: str) -> bool:
 
 
 def _elements(scanner: _Scanner) -> Iterator[tuple[object, str]]:
+    """Yield the elements of the array that is next, each with its place."""
     scanner.take("[")
     number = 0
     while not scanner.take("]"):
@@ -167,16 +173,18 @@ def _rows_in_object(scanner: _Scanner, field: str, reading: Reading) -> Iterator
     """Yield the rows of the list in the file's only object; or the object, if it has none."""
     place = scanner.place
     file = os.path.basename(scanner.path)
-    members, taken = yield from _members(scanner, field, reading)
-    if not taken:
+    members, list_name = yield from _members(scanner, field, reading)
+    if not list_name:
         yield members, place
         return
-    has_text = taken not in _LIST_NAMES and any(isinstance(one, str) and one[_LONG_TEXT:] for one in members.values())
+    has_text = list_name not in _LIST_NAMES and any(
+        isinstance(member, str) and member[_LONG_TEXT:] for member in members.values()
+    )
     if scanner.next() or has_text or has_document(members, field):  # then the list is only a part of a row
-        if matching_names([taken], field):
-            yield {taken: [""]}, place
-        raise no_field(place, field, [*members, taken])
-    reading.notes.add(Topic.LIST, taken if taken in _LIST_NAMES else "", f"'{taken[:40]}' in {file}")
+        if matching_names([list_name], field):
+            yield {list_name: [""]}, place
+        raise no_field(place, field, [*members, list_name])
+    reading.notes.add(Topic.LIST, list_name if list_name in _LIST_NAMES else "", f"'{list_name[:40]}' in {file}")
 
 
 def _members(
@@ -184,7 +192,7 @@ def _members(
 ) -> Generator[tuple[object, str], None, tuple[dict[str, object], str]]:
     """Yield the rows of an object's list. Return its other members, and the name of that list."""
     place = scanner.place
-    taken = ""
+    list_name = ""
     size = 0
     members: dict[str, object] = {}
     scanner.take("{")
@@ -200,10 +208,10 @@ def _members(
             members[name] = None
             where = f"'{name}' in {os.path.basename(scanner.path)}"
             reading.notes.add(Topic.SKIPPED, "of a test or validation split", where, sum(1 for _ in _elements(scanner)))
-        elif taken:
-            raise DataError(f"{place} has rows in '{taken[:40]}' and in '{name[:40]}'; keep one list in the file.")
+        elif list_name:
+            raise DataError(f"{place} has rows in '{list_name[:40]}' and in '{name[:40]}'; keep one list in the file.")
         else:
-            taken = name
+            list_name = name
             yield from _elements(scanner)
         if size > MAX_ROW_BYTES:
             raise row_too_large(place)
@@ -211,7 +219,7 @@ def _members(
             raise no_field(place, field, members)
         if not scanner.take(",") and scanner.next() != "}":
             raise scanner.invalid("',' or '}' is missing", place)
-    return members, taken
+    return members, list_name
 
 
 def _holds_rows(name: str, first: object, field: str) -> bool:
@@ -224,6 +232,7 @@ def _holds_rows(name: str, first: object, field: str) -> bool:
 
 
 def _check_nesting(row: object, place: str) -> None:
+    """Raise DataError if a row has lists and objects more than `MAX_NESTING` levels deep."""
     level = [row]
     for _ in range(MAX_NESTING + 1):
         inside = [item.values() if isinstance(item, dict) else item for item in level if isinstance(item, dict | list)]
@@ -266,29 +275,31 @@ class _Scanner:
     def take(self, character: str) -> bool:
         """Skip this character if it is the next one."""
         is_next = self.next() == character
-        self._at += is_next
+        if is_next:
+            self._at += 1
         return is_next
 
     def value(self, place: str = "") -> Any:
         """Return the next value, and move on. Errors name `place`, or else where the value begins."""
         self.next()
-        found = self._parse(0, MAX_ROW_BYTES, place)
-        if found is None:
+        parsed = self._parse(0, MAX_ROW_BYTES, place)
+        if parsed is None:
             raise row_too_large(place or self.place)
-        self.last_size = found[1] - self._at
-        self._move(found[1])
-        return found[0]
+        value, end = parsed
+        self.last_size = end - self._at
+        self._move(end)
+        return value
 
     def peek(self, limit: int) -> object:
         """Return the next value; None if it has more than `limit` bytes."""
-        found = self._parse(0, limit, "")
-        return found and found[0]
+        parsed = self._parse(0, limit, "")
+        return parsed and parsed[0]
 
     def peek_element(self, limit: int) -> object:
         """Return the first element of the array that is next; None if it is empty, invalid or above `limit` bytes."""
         with suppress(_InvalidJsonError):
-            found = self._parse(1, limit, "")
-            return found and found[0]
+            parsed = self._parse(1, limit, "")
+            return parsed and parsed[0]
         return None
 
     def invalid(self, why: str, place: str = "", lines_on: int = 0) -> DataError:
@@ -299,12 +310,16 @@ class _Scanner:
         return _InvalidJsonError(f"{place} is not valid JSON ({why}{where}); repair the line or remove it.")
 
     def _parse(self, skip: int, limit: int, place: str) -> tuple[Any, int] | None:
-        """Return the value that begins after `skip` characters, and its end; None if it is beyond `limit` bytes."""
-        many = None
+        """Return the value that begins after `skip` characters, and its end; None if it is beyond `limit` bytes.
+
+        It parses what has been read. While the value may go on beyond that, it reads more and tries again.
+        """
+        many = None  # the text up to `MAX_VALUES`, once it has more; the parser then gets only that
         while True:
             try:
                 text = self._text[: many.end()] if many else self._text
                 value, end = _DECODER.raw_decode(text, self._after_space(self._at + skip))
+                # A number that ends near the end of what has been read may have further digits.
                 if self._is_over or end <= len(self._text) - LONGEST_TOKEN:
                     return value, end
                 del value
@@ -347,7 +362,7 @@ class _Scanner:
         self._at = end
 
     def _read(self, size: int) -> bool:
-        """Read on; return False at the end."""
+        """Append up to `size` bytes to the text that is not yet parsed; return False at the end of the stream."""
         if self._is_over:
             return False
         block = self._stream.read(size)

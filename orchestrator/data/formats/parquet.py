@@ -17,7 +17,8 @@ from orchestrator.data.rows.rows import has_document, no_field, reads_ids, table
 
 _ROWS_AT_ONCE = 256
 _BUFFER_BYTES = 2**20
-"""Without a buffer, pyarrow reads whole columns of a row group, and with `pre_buffer` those of all groups."""
+"""The size of pyarrow's buffer. Without one, it reads whole columns of a row group, and with `pre_buffer` those of all
+groups."""
 _OF_THE_STACK = frozenset({"content", "hexsha"})
 """The columns by which The Stack is known. Its text is in the first."""
 

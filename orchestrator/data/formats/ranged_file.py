@@ -1,7 +1,8 @@
-"""A remote file that is read in few large requests, without fetching a byte twice or one that nobody will read.
+"""Reads a file of the Hub in few large requests, without fetching a byte twice or one that nobody will read.
 
-fsspec's files fetch a whole block after every seek, and keep only that block. But a part of a corpus looks at a file's
-beginning, its end and its own borders before it reads its range.
+fsspec's files fetch a whole block after every seek, and keep only that block. But a task that reads one range of a file
+(`corpus/parts.py`) first looks at the file's beginning, its end and the range's borders. So a reader announces with
+`expect` which ranges it will read. Within those the file reads ahead, and elsewhere it fetches only a small *probe*.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _LONGEST_WAIT_S = 310.0
 
 
 class RangedFile(io.BufferedIOBase):
-    """Expects to be read from beginning to end, until `expect` says otherwise. It keeps up to two blocks in memory.
+    """A seekable remote file that caches up to two blocks. It reads ahead everywhere, until `expect` limits that.
 
     Args:
         fetch: returns exactly the bytes from a start to an end.
@@ -71,7 +72,7 @@ class RangedFile(io.BufferedIOBase):
     read1 = read
 
     def _block_at(self, position: int, wanted_end: int) -> tuple[int, bytes]:
-        """Return the block that has a position, and its start."""
+        """Return the start and the bytes of the block that has a position, after fetching it if it is not cached."""
         for start, block in self._kept.items():
             if start <= position < start + len(block):
                 self._kept[start] = self._kept.pop(start)
@@ -80,6 +81,7 @@ class RangedFile(io.BufferedIOBase):
         if expected_end - position > STRETCH * self._ahead:
             expected_end = position + self._ahead
         end = max(wanted_end, expected_end)
+        # Stop at the next cached block, and evict the least recently read ones to make room.
         end = min(end, self.size, *(start for start in self._kept if start > position))
         while self._kept and sum(map(len, self._kept.values())) + end - position > 2 * self.blocksize:
             large = (start for start, block in self._kept.items() if len(block) > PROBE_BYTES)  # a probe may lie ahead

@@ -21,7 +21,7 @@ from orchestrator.data.rows.printed_values import parsed_list
 from orchestrator.data.rows.rows import USUAL_FIELDS, has_document
 
 LONGEST_TOKEN = 32
-"""A number, word or escape that ends this near the end of what has been read may go on."""
+"""A number, word or escape of JSON that ends this near the end of what has been read may be incomplete."""
 _BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
 _BEGINS_LIKE_JSON = re.compile(_BEGINS_LIKE_ROWS.pattern + rb'|\s*\[\s*"')
 _DECODER = json.JSONDecoder()
@@ -57,7 +57,7 @@ _OTHER_FORMS = {
 
 OWN = "Tessera's own"
 OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
-"""A ticket, which is a secret, or what a run has printed."""
+"""Matches the beginning of a ticket, which is a secret, or of what a run has printed. Such files are left out."""
 
 
 def begins_with_row(beginning: bytes, field: str) -> bool:
@@ -83,8 +83,8 @@ def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
 
 def _first_object(beginning: bytes) -> tuple[dict[str, Any] | None, str]:
     """Return the object with which a file, or its array, begins, and the text after it."""
-    if found := _BEGINS_LIKE_ROWS.match(beginning):
-        text = beginning[found.end(1) if found[1] else 0 :].decode("utf-8", "replace").lstrip()
+    if match := _BEGINS_LIKE_ROWS.match(beginning):
+        text = beginning[match.end(1) if match[1] else 0 :].decode("utf-8", "replace").lstrip()
         with suppress(ValueError, RecursionError):
             first, end = _DECODER.raw_decode(text)
             return first, text[end:]
@@ -98,9 +98,9 @@ def may_go_on(error: json.JSONDecodeError) -> bool:
 
 def begins_like_table(beginning: bytes, field: str) -> bool:
     """Whether a file in UTF-8 begins with names of columns, one of them for text, and with rows that fit them."""
-    if not (found := _LIKE_NAMES.match(beginning)):
+    if not (match := _LIKE_NAMES.match(beginning)):
         return False
-    first = found[1].decode("utf-8", "replace")
+    first = match[1].decode("utf-8", "replace")
     for separator in SEPARATORS:
         names = [name.strip('"') for name in first.split(separator)]
         if len(names) < 2 or not all(map(_COLUMN_NAME.fullmatch, names)) or sum(map(bool, names)) < 2:
@@ -124,8 +124,8 @@ def has_articles(beginning: bytes) -> bool:
 
 def stack_exchange_table(beginning: bytes, name: str) -> str:
     """Return which table of Stack Exchange's dump a file is, such as `posts`; nothing if it is none."""
-    found = _TABLE.match(beginning)
-    table = found[1].decode() if found else ""
+    match = _TABLE.match(beginning)
+    table = match[1].decode() if match else ""
     return table if name.endswith(f"{table}.xml") else ""
 
 
@@ -136,22 +136,21 @@ def is_messenger_json(beginning: bytes, field: str) -> bool:
     text = beginning.decode("utf-8", "replace")
     if _TELEGRAM_ACCOUNT.match(text):
         return True
-    found = _FIRST_MESSAGE.search(text) or (_FIRST_ELEMENT.match(text) if names_person(field) else None)
-    if found is None or re.search(r'"text"\s*:', text[: found.start()]):
+    match = _FIRST_MESSAGE.search(text) or (_FIRST_ELEMENT.match(text) if names_person(field) else None)
+    if match is None or re.search(r'"text"\s*:', text[: match.start()]):
         return False
+    # An object that also has a `text` is a row, and its messages are only beside that.
     with suppress(ValueError, RecursionError):
         first, _ = json.JSONDecoder().raw_decode(text.lstrip("[ \t\r\n"))
-        if (
-            found.re is _FIRST_MESSAGE and isinstance(first, dict) and "text" in first
-        ):  # the messages are only beside it
+        if match.re is _FIRST_MESSAGE and isinstance(first, dict) and "text" in first:
             return False
     with suppress(ValueError, RecursionError):
-        return bool(messenger_of(json.JSONDecoder().raw_decode(text, found.end())[0]))
+        return bool(messenger_of(json.JSONDecoder().raw_decode(text, match.end())[0]))
     return False
 
 
 def is_whatsapp_text(beginning: bytes, field: str, name: str) -> bool:
-    """Whether a text is the export of WhatsApp. Less is asked of it once the user has named a person."""
+    """Whether a text is the export of WhatsApp. If `data.field` names a person, one line like a message suffices."""
     text = beginning.decode("utf-8", "replace")
     return has_messages(text) if names_person(field) else is_whatsapp(text, name)
 

@@ -105,19 +105,25 @@ def _as_header(line: str, separator: str) -> _Header:
 
 
 def _find_header(head: list[str], separators: list[str], field: str, path: str) -> tuple[int, _Header]:
-    """Return the number of lines above the header, and the header."""
+    """Return the number of lines above the header, and the header.
+
+    It is the first line that, with one of the separators, names a column with a document. Raises DataError if there is
+    none, or if the lines above it look like rows, and neither like titles nor set apart by a blank line.
+    """
     readings = [[_as_header(line, separator) for separator in separators] for line in head]
     fitting = [
         (number, header)
         for number, headers in enumerate(readings)
-        if (header := next((one for one in headers if has_document(one.names, field)), None))
+        if (header := next((candidate for candidate in headers if has_document(candidate.names, field)), None))
     ]
     first = next((number for number, line in enumerate(head) if _is_filled(line)), 0)
     if not fitting:
         raise _no_header(readings, first, field, path)
     number, header = fitting[0]
     if _filled(header.names) == 1 and field not in header.names:  # perhaps the title "Text"
-        number, header = next(((at, one) for at, one in fitting[1:2] if field in one.names), fitting[0])
+        number, header = next(
+            ((at, candidate) for at, candidate in fitting[1:2] if field in candidate.names), fitting[0]
+        )
     titles = [_cells(line, header.separator, header.is_spaced) for line in head[:number] if _is_filled(line)]
     is_apart = not titles or not _is_filled(head[number - 1])
     are_titles = all(_filled(cells) < max(2, _filled(header.names)) or _is_prose(cells) for cells in titles)
@@ -131,11 +137,13 @@ def _find_header(head: list[str], separators: list[str], field: str, path: str) 
 
 
 def _check_once(header: _Header, column: str, place: str) -> None:
-    if len(twice := [name for name in header.names if name in matching_names(header.names, column)]) > 1:
+    twice = [name for name in header.names if name in matching_names(header.names, column)]
+    if len(twice) > 1:
         raise DataError(f"{place} has {len(twice)} columns named '{column}'; rename all but one.")
 
 
 def _filled(cells: list[str]) -> int:
+    """Return the number of cells that are not blank."""
     return sum(bool(cell.strip()) for cell in cells)
 
 
@@ -147,8 +155,8 @@ def _is_prose(cells: list[str]) -> bool:
 
 def _no_header(readings: list[list[_Header]], first: int, field: str, path: str) -> DataError:
     """Return the error that lists the names in the line that is likeliest the header."""
-    widest = [max(headers, key=lambda one: _filled(one.names)) for headers in readings]
-    usual = (at for at, one in enumerate(widest) if any(matching_names(one.names, name) for name in USUAL_FIELDS))
+    widest = [max(headers, key=lambda header: _filled(header.names)) for headers in readings]
+    usual = (at for at, header in enumerate(widest) if any(matching_names(header.names, name) for name in USUAL_FIELDS))
     number = next(usual, first)
     names = [name for name in widest[number].names if name.strip()]
     return no_field(f"{path}, line {number + 1}", field, names, ", add a first line that names the columns")
@@ -168,12 +176,13 @@ class _Rows:
         self._first = ""
         self._size = 0
         self._short: list[str] = []
-        """The row before, if it had too few cells."""
+        """The cells of the previous row, if it had too few."""
         names = header.names
         self._named = max(number for number, name in enumerate(names, start=1) if name.strip())
+        """The number of columns up to the last one that has a name."""
         is_last = matching_names(names[self._named - 1 : self._named], field) or has_conversation(names)
         self._width = self._named if is_last else len(names)
-        """Cells after these may be the rest of a text."""
+        """The cells that a row may fill. Further ones may be the rest of a text with an unquoted separator."""
 
     def __iter__(self) -> Iterator[tuple[int, list[str]]]:
         reader = self._header.reader(self._counted())
@@ -193,6 +202,7 @@ class _Rows:
             yield self._start, cells if len(cells) == self._width and not self._short else self._fitted(cells)
 
     def _counted(self) -> Iterator[str]:
+        """Yield the lines to the CSV reader, and keep track of where the row begins and how large it is."""
         for line in self._lines:
             self._line += 1
             if not self._size:
@@ -228,13 +238,14 @@ class _Rows:
         self._short = []
         if len(names) == 1 and len(cells) > 1 and self._line == self._start and not self._first.startswith('"'):
             return [self._first.rstrip("\r\n")]
-        has = f"{self._place} has {len(cells)} cell{'s' * (len(cells) > 1)}, but the header has {self._named}"
+        has = f"{self._place} has {len(cells)} cell{'s' if len(cells) > 1 else ''}, but the header has {self._named}"
         if _filled(cells[self._width :]):
             separators = SEPARATORS.get(self._header.separator, f"'{self._header.separator}'")
             raise DataError(f"{has}; put a text with {separators} in quotes, or name all columns.")
         if len(cells) >= self._named:
             return cells
         # Spreadsheets may leave out empty cells at the end of a row. A line break in a text makes two short rows, too.
+        # Those together have one cell more than the header, and do not both begin with a number, such as an id.
         is_rest = len(before) + len(cells) - 1 == self._named and not all(
             _HAS_DIGIT.search(row[0]) for row in (before, cells) if row
         )

@@ -56,7 +56,7 @@ def text_documents(stream: BinaryIO, limit: int = MAX_DOCUMENT_BYTES) -> Iterato
 
 
 def _divided(blocks: Iterable[bytes], limit: int, mark: bytes) -> Iterator[bytes]:
-    """See `text_documents`. A `mark` ends a document anyway, so the text is rather cut there."""
+    """Divide a text as `text_documents` does. A `mark` ends a document anyway, so a cut there is preferred."""
     waiting = b""
     for block in blocks:
         waiting += block
@@ -86,6 +86,7 @@ def _check_text(document: bytes, path: str, first_line: int, reading: Reading) -
         text = document.decode("utf-8", "replace")
         invalid = text.count("\ufffd") - document.count("\ufffd".encode())
         beyond_ascii = len(text) - len(document.translate(None, _NOT_ASCII))
+        # It is another encoding if most characters beyond ASCII are invalid, and they are not just a few stray bytes.
         is_other = 2 * invalid > beyond_ascii and (invalid >= _MIN_INVALID or _IN_A_WORD.search(document))
         if is_other and not is_utf8(reading.encoding):
             raise not_utf8(path, document, first_line) from None

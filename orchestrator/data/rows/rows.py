@@ -326,7 +326,8 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
         return is_preference(place, fields)
     listed = sorted(map(str, names))
     shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
-    known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""
+    ellipsis = ", ..." if len(listed) > _SHOWN_NAMES else ""
+    known = f" (it has: {', '.join(shown)}{ellipsis})" if listed else ""
     usual = next(
         (name for candidate in USUAL_FIELDS for name in matching_names(listed, candidate) if name != field), ""
     )

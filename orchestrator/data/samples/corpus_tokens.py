@@ -257,8 +257,7 @@ class CorpusTokens(Microbatches):
         return sample if self.every_token_counts or is_first_time else ~plain_ids(sample)
 
     def _held_out_place(self, number: int) -> tuple[Samples, int]:
-        """Return the `Samples` that contain held-out sample `number`, and its index there. Clean samples are
-        preferred."""
+        """Return the `Samples` that have held-out sample `number`, and its index there. Clean ones are preferred."""
         held = self._clean_count or self._planned.validation
         if not held:
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")

@@ -388,8 +388,7 @@ class _Job:
         return list(id_ranges(files, sizes.range_tokens, tokenizer.separator))
 
     def _settle(self, segments: Sequence[Segment]) -> None:
-        """Record a hash of the segments, and refuse other ones later: the later phases' receipts hold only for
-        these."""
+        """Record a hash of the segments and refuse any others, for which the later phases' receipts are wrong."""
         encoded = digest_all(segment.ids.hash + segment.table.hash for segment in segments)
         earlier = self._work.recall("encoded", str)
         if earlier is None:

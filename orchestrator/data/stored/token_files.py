@@ -197,8 +197,9 @@ def _numpy(name: str, size: int, beginning: bytes, where: str) -> TokenFile:
     except ValueError:
         raise DataError(f"{where} is a NumPy file with a damaged header; write it again.") from None
     if dtype.kind not in "iu" or len(shape) not in (1, 2) or is_by_columns:
+        order = ", stored by columns" if is_by_columns else ""
         raise DataError(
-            f"{where} is a NumPy array of {dtype} with the shape {shape}{', stored by columns' * is_by_columns}; save "
+            f"{where} is a NumPy array of {dtype} with the shape {shape}{order}; save "
             "the token ids as one row of whole numbers, or leave it out."
         )
     return _sized(TokenFile(name, "NumPy", dtype, int(np.prod(shape)), stream.tell()), size, where)

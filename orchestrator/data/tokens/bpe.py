@@ -17,7 +17,7 @@ TRAINING_BYTES = 256 * 2**20
 _SEPARATOR = "<|endoftext|>"
 _MIN_VOCAB_SIZE = 257
 _WORD_END = re.compile(r"(?<=\w)[ \n\u3002]")
-"""GPT-2's rule divides words there, so the pieces have the words of the whole text."""
+"""Matches where GPT-2's rule divides words, so that a text which is cut there keeps the same words."""
 
 
 def check_vocab_size(vocab_size: int) -> None:
@@ -51,6 +51,7 @@ def train_bpe(documents: Iterable[bytes], vocab_size: int) -> SubwordTokenizer:
 
 
 def _sample(documents: Iterable[bytes]) -> Iterator[str]:
+    """Yield the first `TRAINING_BYTES` of the documents, in pieces that end with a word."""
     left = TRAINING_BYTES
     for document in documents:
         if left <= 0:
@@ -58,7 +59,7 @@ def _sample(documents: Iterable[bytes]) -> Iterator[str]:
         left -= len(document)
         text = document.decode("utf-8", "replace")
         start = 0
-        while found := _WORD_END.search(text, start + PIECE):  # the library needs 200 times the size of a text
-            yield text[start : found.start()]
-            start = found.start()
+        while word_end := _WORD_END.search(text, start + PIECE):  # the library needs 200 times the size of a text
+            yield text[start : word_end.start()]
+            start = word_end.start()
         yield text[start:]

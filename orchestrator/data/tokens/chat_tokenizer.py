@@ -1,4 +1,9 @@
-"""A tokenizer with its chat template: what training on conversations, generating and exporting have in common."""
+"""A tokenizer with its chat template: what training on conversations, generating and exporting have in common.
+
+A model works well only on text that begins and ends as in its training. `ChatTokenizer` knows which ids open a text,
+which ids stop generation, and how a conversation is rendered, and it writes the same into an export. With *document
+masks* (`model.mask_documents`), a token attends only to its own document, which begins with the separator.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ from orchestrator.data.tokens.tokenizer import (
 from sharding.config import ModelConfig
 
 _PROBE = ({"role": "user", "content": "QUESTION"}, {"role": "assistant", "content": "ANSWER"})
+"""A conversation that is rendered to find out what a template writes before and after an answer."""
 
 
 class ChatTokenizer:
@@ -51,24 +57,24 @@ class ChatTokenizer:
 
     @cached_property
     def _library(self) -> Any:
-        """Parsing takes up to a second, which a user of the template alone is spared."""
+        """The library's tokenizer, parsed on first use. That takes up to a second, and the template needs none."""
         return self._subwords.with_special_tokens()
 
     def of_model(self, model: ModelConfig, *, is_chat: bool) -> ChatTokenizer:
         """Return the tokenizer with which texts begin and end as they did in this model's training."""
-        own = copy.copy(self)
-        own.is_chat = is_chat
+        adapted = copy.copy(self)
+        adapted.is_chat = is_chat
         if model.separator_id >= 0:
-            own._given_separator = model.separator_id
+            adapted._given_separator = model.separator_id
         if model.mask_documents and model.separator_id >= 0:
-            own.document_start = model.separator_id
+            adapted.document_start = model.separator_id
         elif not model.is_pretrained:  # it may have borrowed the tokenizer of a model with masks
-            own.document_start = None
+            adapted.document_start = None
         has_seen_bos = model.is_pretrained or is_chat or self._subwords.beginning is not None
-        if not has_seen_bos and {"bos_token", "eos_token"} <= own.special_tokens.keys():
+        if not has_seen_bos and {"bos_token", "eos_token"} <= adapted.special_tokens.keys():
             # lm-eval scores a text behind the BOS that a tokenizer names, even if it never adds one.
-            own.special_tokens = own.special_tokens | {"bos_token": own.special_tokens["eos_token"]}
-        return own
+            adapted.special_tokens = adapted.special_tokens | {"bos_token": adapted.special_tokens["eos_token"]}
+        return adapted
 
     @property
     def opening(self) -> list[int]:
@@ -89,13 +95,17 @@ class ChatTokenizer:
         return changed
 
     def is_document(self, text: str) -> bool:
-        """Whether `document_start` begins and divides this text. In a rendered conversation, it may end turns."""
+        """Whether a text is a plain document, which `document_start` begins and divides.
+
+        A rendered conversation is none, since the same token may end its turns.
+        """
         if self.document_start is None:
             return False
         return not (self.is_chat and self._before_answer.strip() and self._before_answer in text)
 
     @cached_property
     def _before_answer(self) -> str:
+        """The text that the template writes between a question and its answer; empty if it cannot be rendered."""
         try:
             return self.template.render(_PROBE[:1], add_generation_prompt=True).partition("QUESTION")[2].rstrip(" ")
         except DataError:
@@ -124,7 +134,7 @@ class ChatTokenizer:
         """Yield the ids of each text and the range of characters of each id, after encoding the texts on all cores."""
         with self._subwords.explained():
             encoded = self._library.encode_batch(texts, add_special_tokens=False)
-        return ((one.ids, one.offsets) for one in encoded)
+        return ((encoding.ids, encoding.offsets) for encoding in encoded)
 
     def pieces(self, text: str, length: int) -> Iterator[str]:
         """Divide a text before special tokens, so that its pieces of about this length have the ids of the whole."""
@@ -138,14 +148,18 @@ class ChatTokenizer:
     def _borders(self) -> re.Pattern[str]:
         """Matches the special tokens at which the library splits a text, whatever precedes them."""
         added = self._library.get_added_tokens_decoder().values()
-        inner = {character for one in added for character in one.content[1:]}
+        # A token is no safe border if its first character also stands inside an added token, or begins one whose match
+        # depends on what precedes it.
+        inner = {character for token in added for character in token.content[1:]}
         is_normalized = self._library.normalizer is not None
-        unsure = {one.content[0] for one in added if one.lstrip or one.single_word or one.content[0].isspace()}
+        unsure = {
+            token.content[0] for token in added if token.lstrip or token.single_word or token.content[0].isspace()
+        }
         unsure |= inner
         names = (
-            one.content
-            for one in added
-            if one.special and one.content[0] not in unsure and not (one.normalized and is_normalized)
+            token.content
+            for token in added
+            if token.special and token.content[0] not in unsure and not (token.normalized and is_normalized)
         )
         return re.compile("|".join(map(re.escape, names)) or "(?!)")
 
@@ -181,13 +195,13 @@ class ChatTokenizer:
             end_of_turn = None
         # Bare ids have no tokenizer. That of bytes stands in, and its separator means nothing to them.
         is_bare = self.document_start is not None and not self.tokenizer.dump()
-        found = (
+        candidates = (
             self.document_start,
             self._given_separator,
             None if is_bare else self.tokenizer.separator,
             end_of_turn[0] if end_of_turn and not is_bare else None,
         )
-        return tuple(dict.fromkeys(token for token in found if token is not None))
+        return tuple(dict.fromkeys(token for token in candidates if token is not None))
 
     def files(self) -> dict[str, str]:
         """Return name -> content of the files from which `AutoTokenizer` loads the same tokenizer and template."""
@@ -201,7 +215,7 @@ class ChatTokenizer:
             "model_input_names": ["input_ids", "attention_mask"],
             "chat_template": template_source(self._subwords),
             "added_tokens_decoder": {
-                one.pop("id"): one for one in json.loads(self._subwords.dump()).get("added_tokens") or ()
+                token.pop("id"): token for token in json.loads(self._subwords.dump()).get("added_tokens") or ()
             },
         }
         further = dict(settings.pop(FURTHER_TEMPLATES, {}))
@@ -209,5 +223,5 @@ class ChatTokenizer:
             further["tool_use"] = for_tools
         if further:
             named = {"default": template_source(self._subwords), **further}
-            settings["chat_template"] = [{"name": name, "template": one} for name, one in named.items()]
+            settings["chat_template"] = [{"name": name, "template": template} for name, template in named.items()]
         return {DEFINITION_FILE: self._subwords.dump(), SETTINGS_FILE: json.dumps(settings, indent=2) + "\n"}

@@ -1,4 +1,6 @@
-"""The columns of a corpus on disk. They follow the index in its file of ids, each with 4 bytes for a number.
+"""Stores a corpus's *columns*: the further numbers of each row, such as weights, that a custom loss asks for.
+
+They follow the index in the corpus's file of ids, with 4 bytes for each number.
 
 A column has a value for each row, or one for each token. The first row decides that, and the whole corpus decides
 whether the numbers are integers.
@@ -25,7 +27,7 @@ _BLOCK_BYTES = 2**22
 
 
 class ColumnTypes:
-    """Is shown the values of all rows of a source, and finds the types of its columns."""
+    """Infers the types of a source's columns from the values of all its rows."""
 
     def __init__(self) -> None:
         self._shapes: dict[str, tuple[int, int]] = {}
@@ -33,7 +35,7 @@ class ColumnTypes:
         self._with_floats: set[str] = set()
 
     def add(self, values: Values, place: str) -> None:
-        """Take a row. Raises DataError if a column has another shape than in the rows before."""
+        """Add a row's values. Raises DataError if a column has another shape than in the rows before."""
         for name, numbers in values.items():
             shape = (numbers.ndim, numbers.shape[1] if numbers.ndim > 1 else 0)
             if shape != (first := self._shapes.setdefault(name, shape)):
@@ -77,14 +79,14 @@ def common_columns(sources: Iterable[tuple[str, Sequence[Column]]]) -> tuple[Col
 
 
 class ColumnWriter:
-    """Is shown the values of all rows in order. They wait on disk, as float64, until their types are known."""
+    """Collects the values of all rows in order. They wait on disk, as float64, until their types are known."""
 
     def __init__(self, files: Mapping[str, IO[bytes]]) -> None:
         self.types = ColumnTypes()
         self._files = files
 
     def add(self, values: Values, place: str) -> None:
-        """Take a row. Raises DataError."""
+        """Add a row's values. Raises DataError."""
         self.types.add(values, place)
         for name, numbers in values.items():
             self._files[name].write(numbers.astype(np.float64, copy=False).tobytes())
@@ -105,7 +107,7 @@ class ColumnWriter:
 
 @contextmanager
 def writing_columns(names: Sequence[str], folder: Path | None) -> Iterator[ColumnWriter]:
-    """Give a writer whose temporary files are in this folder. The system's own may be in memory. Raises OSError."""
+    """Yield a writer with temporary files in this folder, since the system's may be in memory. Raises OSError."""
     with ExitStack() as stack:
         yield ColumnWriter({name: stack.enter_context(tempfile.TemporaryFile(dir=folder)) for name in names})
 
@@ -126,13 +128,14 @@ class StoredColumn:
 
 def load_columns(path: Path, record: CorpusRecord) -> tuple[StoredColumn, ...]:
     """Return the columns in a file of ids."""
+    # Skip the ids, and the index with its two numbers for each document. All have 4 bytes.
     offset = 4 * (record.tokens + 2 * record.documents)
-    found = []
+    columns = []
     for column in map(Column.parse, record.columns):
         is_of_tokens = column.name in record.token_columns
         length = record.tokens if is_of_tokens else record.documents
         shape = (length, column.width) if column.width else (length,)
         values = np.memmap(path, _stored_type(column), "r", offset, shape).view(np.ndarray)
-        found.append(StoredColumn(column, is_of_tokens, values))
+        columns.append(StoredColumn(column, is_of_tokens, values))
         offset += values.nbytes
-    return tuple(found)
+    return tuple(columns)

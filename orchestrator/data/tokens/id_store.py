@@ -1,4 +1,9 @@
-"""Tokenised corpora on disk: a flat file of token ids, and a JSON record with its description and hashes."""
+"""Tokenised corpora on disk: a flat file of token ids, and a JSON record with its description and hashes.
+
+An entry of the cache is `<key>.tokens` and `<key>.json`. The first has the ids, then for conversations an index and the
+columns, and last the table of repeated documents. The record is written last, and its hashes reveal damage.
+`tokenised.py` chooses the keys and builds the entries.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,8 @@ UNUSED_DAYS = 30
 """Days after which an unused corpus is deleted. Fewer save disk space, more save tokenising it again."""
 _TEMPORARY_DAYS = 1
 _OUR_FILES = re.compile(r"[0-9a-f]{32}\.tokens|\.[0-9a-f]{32}\.(tokens|json)\.\w+\.tmp")
-"""Records are deleted with their corpora: a JSON file with a hash as its name may belong to another program."""
+"""The files that `delete_unused` may delete. Records go only with their corpora, since a JSON file with a hash as its
+name may belong to another program."""
 _CHECKED_BLOCKS = 256
 _CHECKED_BLOCK = 2**20
 
@@ -87,7 +93,7 @@ class CorpusRecord:
     columns: list[str] = field(default_factory=list)
     """The type of each column that follows the index; see `column_store`."""
     token_columns: list[str] = field(default_factory=list)
-    """The names of those that have a value for each token."""
+    """The names of the columns that have a value for each token."""
 
     @property
     def row_noun(self) -> str:
@@ -97,8 +103,9 @@ class CorpusRecord:
 
 def dtype_for(vocab_size: int) -> np.dtype[Any]:
     """Return the smallest little-endian type for all ids."""
-    width = 1 if vocab_size <= 2**8 else 2 if vocab_size <= 2**16 else 4
-    return np.dtype(f"<u{width}")
+    if vocab_size <= 2**8:
+        return np.dtype("<u1")
+    return np.dtype("<u2" if vocab_size <= 2**16 else "<u4")
 
 
 def check_ids(ids: Tokens, vocab_size: int, place: str) -> Tokens:
@@ -144,7 +151,9 @@ def load(folder: Path, key: str) -> tuple[CorpusRecord, Tokens]:
     if not valid:
         raise CacheMissError(f"{ids} does not match its record", damaged=True)
     _mark_used(ids, sidecar)
-    length = record.tokens + 2 * record.documents * record.conversations
+    length = record.tokens
+    if record.conversations:
+        length += 2 * record.documents  # the index
     mapped = np.memmap(ids, dtype=record.dtype, mode="r", shape=(length,))
     return record, mapped.view(np.ndarray)
 
@@ -198,6 +207,6 @@ def save_record(folder: Path, key: str, record: CorpusRecord) -> None:
 
 
 def _record_check(record: CorpusRecord) -> str:
-    """Empty lists of columns are not hashed, so the records that clubs have kept without them stay valid."""
+    """Hash a record without its empty lists, so that those which clubs have kept without columns stay valid."""
     fields = {name: value for name, value in asdict(record).items() if value != []}
     return digest(json.dumps(fields, sort_keys=True))

@@ -1,4 +1,8 @@
-"""Writes the file of ids of a corpus: texts one after the other, or rows with an index and their columns.
+"""Encodes a corpus and writes its file of ids: texts one after the other, or rows with an index and their columns.
+
+`tokenised.py` calls `write_ids` to build an entry of the cache. Conversations, rows of token ids and texts with columns
+are *rows*: each stays a sample of its own, and is stored as int32, with `~id` for a token that the loss leaves out.
+Rows of ids without such tokens may instead be *joined* into one running text.
 
 Texts are encoded in batches on all cores, in memory that does not grow with their number.
 """
@@ -157,10 +161,10 @@ def record_ids(
             values = column_writer.write(file)
             content.add(values)
             hashed.add(values)
-        found = repeats.write(file)
+        repeat_counts = repeats.write(file)
     of_ids = content if has_given_ids else hashed
     return WrittenIds(
-        *(tokens, count, size, content.hex(), of_ids.hex(), dtype.str, are_rows, *found),
+        *(tokens, count, size, content.hex(), of_ids.hex(), dtype.str, are_rows, *repeat_counts),
         has_given_ids=has_given_ids,
         columns=list(map(str, column_writer.types.columns)),
         token_columns=column_writer.types.of_tokens,
@@ -169,6 +173,7 @@ def record_ids(
 
 def first_counted(ids: bytes) -> int:
     """Return the place of a conversation's first counted token; its length if it has none."""
+    # The appended zero counts, so `argmax` stops at the length if no token does.
     return int((np.frombuffer(ids + bytes(4), CONVERSATION_IDS) >= 0).argmax())
 
 
@@ -209,6 +214,7 @@ def _text_row_ids(rows: Iterable[TextRow], tokenizer: Tokenizer, notes: Notes) -
 
 
 def _given_ids(rows: Iterable[TokenRow], vocab_size: int) -> Encoded:
+    """Yield each row with its own ids. Raises DataError for an id outside the vocabulary."""
     for row in rows:
         least, most = extremes(row.ids)
         if max(most, ~least) >= vocab_size:
@@ -274,6 +280,7 @@ def encoded_texts(documents: Iterable[bytes], tokenizer: Tokenizer) -> Iterator[
 
 
 def _batches(documents: Iterable[bytes], tokenizer: SubwordTokenizer) -> Iterator[_Batch]:
+    """Cut the documents into pieces, and group those into batches of about `BATCH_CHARACTERS`."""
     batch: _Batch = []
     size = 0
     for document in documents:

@@ -1,4 +1,9 @@
-"""Reads the tokenizer that `data.tokenizer` names: a tokenizer.json, a model's folder, or a model of the Hub."""
+"""Reads the tokenizer that `data.tokenizer` names: a tokenizer.json, a model's folder, or a model of the Hub.
+
+transformers spreads a tokenizer over several files: tokenizer.json (the *definition*), tokenizer_config.json, two older
+lists of tokens, and the chat templates. This file merges them as transformers does, without importing it. It also
+computes the definitions that earlier releases made of the same files, so that a stored run keeps its tokens.
+"""
 
 from __future__ import annotations
 
@@ -83,9 +88,16 @@ class TokenizerFiles:
     """The definition of the releases that added only the tokens which tokenizer_config.json lists, if it is another."""
 
     def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
-        """Return the `former` tokenizer if it has this fingerprint, and else the present one."""
-        earlier = (one for one in (self.former, self.with_fewer_tokens) if one and fingerprint)
-        return next((replace(self, definition=one) for one in earlier if fingerprint_of(one) == fingerprint), self)
+        """Return the files with an earlier release's definition if that has this fingerprint, and else as they are."""
+        earlier = (definition for definition in (self.former, self.with_fewer_tokens) if definition and fingerprint)
+        return next(
+            (
+                replace(self, definition=definition)
+                for definition in earlier
+                if fingerprint_of(definition) == fingerprint
+            ),
+            self,
+        )
 
     def identity(self) -> str:
         """Return a hash of the content."""
@@ -128,7 +140,7 @@ def sentencepiece_file(source: str, revision: str, definition: str) -> bytes | N
 
 
 def _definition(source: str, content: bytes) -> str:
-    """Return the text of a tokenizer.json. Raises DataError for the files that are taken for one."""
+    """Return the text of a tokenizer.json. Raises DataError for other files that users mistake for one."""
     check_pointer(content, f"data.tokenizer '{source}'")
     text = decoded(content)
     if _HAS_MODEL.search(text):
@@ -140,10 +152,10 @@ def _definition(source: str, content: bytes) -> str:
 
 def _no_definition(source: str, what: str) -> DataError:
     folder, _, name = source.rpartition("/")
-    mend = _CONVERT
+    advice = _CONVERT
     if folder and name != DEFINITION_FILE and _exists(folder, DEFINITION_FILE):
-        mend = f"name its folder, which has one: data.tokenizer={folder}"
-    return DataError(f"data.tokenizer '{source}' {what}not a valid {DEFINITION_FILE}; {mend}.")
+        advice = f"name its folder, which has one: data.tokenizer={folder}"
+    return DataError(f"data.tokenizer '{source}' {what}not a valid {DEFINITION_FILE}; {advice}.")
 
 
 def _limit(name: str) -> int:
@@ -184,7 +196,7 @@ def _folder_file(folder: str, name: str) -> bytes | None:
 def _further_files(folder: str) -> list[str]:
     with readable(f"data.tokenizer '{folder}'"):
         files, path = open_place(f"{folder.rstrip('/')}/{_TEMPLATE_FOLDER}")
-        return [one.rpartition("/")[2] for one in files.ls(path, detail=False)] if files.isdir(path) else []
+        return [entry.rpartition("/")[2] for entry in files.ls(path, detail=False)] if files.isdir(path) else []
 
 
 def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[str]] = tuple) -> TokenizerFiles:
@@ -203,12 +215,14 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
     settings = {key: config[key] for key in _KEPT_SETTINGS if key in config}
     settings |= _special_tokens(config | older)
     templates = _templates(source, config, read, further)
-    if template := templates.get("default", next(iter(templates.values())) if len(templates) == 1 else ""):
+    only_template = next(iter(templates.values())) if len(templates) == 1 else ""
+    if template := templates.get("default", only_template):
         settings["chat_template"] = template
     if templates.get("tool_use", template) != template:
         settings[TOOL_TEMPLATE] = templates["tool_use"]
-    if others := {name: one for name, one in templates.items() if name not in ("default", "tool_use")}:
+    if others := {name: text for name, text in templates.items() if name not in ("default", "tool_use")}:
         settings[FURTHER_TEMPLATES] = others
+    # Build today's definition, and the two that earlier releases have built; see `TokenizerFiles`.
     former = as_its_class_splits(
         decoded(definition), config, lambda: _json_object(source, CONFIG, read).get("model_type")
     )
@@ -216,21 +230,25 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
     plain = former if is_llama else decoded(definition)
     listed = _with_tokens(plain, _listed_tokens(config))
     declared = _all_tokens(plain, config, older, numbered)
-    own = listed if declared == _listed_tokens(config) else _with_tokens(plain, declared)
-    return TokenizerFiles(source, own, settings, former * (own != former), templates, listed * (own != listed))
+    current = listed if declared == _listed_tokens(config) else _with_tokens(plain, declared)
+    return TokenizerFiles(
+        source, current, settings, former if former != current else "", templates, listed if listed != current else ""
+    )
 
 
 def _listed_tokens(config: Mapping[str, Any]) -> list[Any]:
     """Return the tokens in the lists of tokenizer_config.json."""
     lists = (config.get(key) for key in ("additional_special_tokens", "extra_special_tokens"))
-    names = (name for one in lists if isinstance(one, list) for name in one if isinstance(name, str))
+    names = (name for entries in lists if isinstance(entries, list) for name in entries if isinstance(name, str))
     return [*_by_id(config.get("added_tokens_decoder")), *({"content": name, "special": True} for name in names)]
 
 
 def _by_id(tokens: object) -> list[Any]:
+    """Return the values of a mapping from id to token, in the order of the ids; nothing for any other object."""
     numbered = tokens.items() if isinstance(tokens, dict) else ()
     return [
-        one for _, one in sorted((pair for pair in numbered if str(pair[0]).isdecimal()), key=lambda pair: int(pair[0]))
+        token
+        for _, token in sorted((pair for pair in numbered if str(pair[0]).isdecimal()), key=lambda pair: int(pair[0]))
     ]
 
 
@@ -241,22 +259,22 @@ def _all_tokens(definition: str, config: dict[str, Any], older: dict[str, Any], 
     named = {key: both.get(key) for key in _NAMED_TOKENS} | {key: both[key] for key in both if key.endswith("_token")}
     single = [*named.values(), *(extra.values() if isinstance(extra, dict) else ())]
     # A word of the learned vocabulary has its id already, and documents are split as before.
-    given = [one for one in map(_as_special, single) if one and not _has_word(definition, one["content"])]
+    declared = [token for token in map(_as_special, single) if token and not _has_word(definition, token["content"])]
     for key, file in product(("additional_special_tokens", "extra_special_tokens"), (config, older)):
-        given += filter(None, map(_as_special, file[key] if isinstance(file.get(key), list) else ()))
-    special = {one["content"] for one in given}
+        declared += filter(None, map(_as_special, file[key] if isinstance(file.get(key), list) else ()))
+    special = {token["content"] for token in declared}
     added = {
         id: {"content": name, "special": name in special, "normalized": name not in special}
         for name, id in numbered.items()
         if isinstance(id, int)
     }
-    return [*_by_id(config.get("added_tokens_decoder")), *_by_id(added), *given]
+    return [*_by_id(config.get("added_tokens_decoder")), *_by_id(added), *declared]
 
 
 def _as_special(token: object) -> dict[str, Any] | None:
-    """A token is given as text, or as an object with `content`."""
-    found = token if isinstance(token, dict) else {"content": token}
-    return found | {"special": True} if found.get("content") and isinstance(found["content"], str) else None
+    """Return a token, given as text or as an object with `content`, as the object of a special token; None if empty."""
+    entry = token if isinstance(token, dict) else {"content": token}
+    return entry | {"special": True} if entry.get("content") and isinstance(entry["content"], str) else None
 
 
 def _has_word(definition: str, word: str) -> bool:
@@ -268,13 +286,15 @@ def _with_tokens(definition: str, declared: list[Any]) -> str:
     """Return a tokenizer.json with those of these tokens that it has not added yet."""
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
     try:
-        known = {one["content"] for one in json.loads(definition).get("added_tokens") or ()} if declared else set()
-        new = [one for one in declared if one["content"] not in known]
+        known = {token["content"] for token in json.loads(definition).get("added_tokens") or ()} if declared else set()
+        new = [token for token in declared if token["content"] not in known]
         if not new:
             return definition
         library: Any = tokenizers.Tokenizer.from_str(definition)
-        for one in new:
-            library.add_tokens([tokenizers.AddedToken(one["content"], **{key: bool(one.get(key)) for key in flags})])
+        for token in new:
+            library.add_tokens(
+                [tokenizers.AddedToken(token["content"], **{key: bool(token.get(key)) for key in flags})]
+            )
     except Exception:  # the library raises plain Exception; parsing the definition will say what is wrong with it
         return definition
     return str(library.to_str())
@@ -295,6 +315,7 @@ def with_template(files: TokenizerFiles, choice: str) -> TokenizerFiles:
 
 
 def _read_template(source: str) -> dict[str, str]:
+    """Return the settings with the template of a file or of another model. Raises DataError."""
     problem = "it has none"
     path = local_path(source)
     try:
@@ -302,12 +323,12 @@ def _read_template(source: str) -> dict[str, str]:
             content = read_whole(source, MAX_JSON_BYTES if source.endswith(".json") else MAX_TEMPLATE)
             config = _json_object(source, "the file", lambda _: content) if source.endswith(".json") else {}
             files = {} if config else {"chat_template.jinja": content}
-            found = _templates(source, config, files.get)
+            templates = _templates(source, config, files.get)
         else:
-            found = dict(read_tokenizer(source).templates)
-        if "messages" in found.get("default", ""):
-            return {"chat_template": found["default"]} | (
-                {TOOL_TEMPLATE: found["tool_use"]} if "tool_use" in found else {}
+            templates = dict(read_tokenizer(source).templates)
+        if "messages" in templates.get("default", ""):
+            return {"chat_template": templates["default"]} | (
+                {TOOL_TEMPLATE: templates["tool_use"]} if "tool_use" in templates else {}
             )
     except DataError as error:
         problem = str(error).removeprefix("data.tokenizer").strip(" :.")
@@ -316,12 +337,12 @@ def _read_template(source: str) -> dict[str, str]:
 
 def _json_object(source: str, name: str, read: ReadFile) -> dict[str, Any]:
     try:
-        found = json.loads(read(name) or b"{}")
+        content = json.loads(read(name) or b"{}")
     except (json.JSONDecodeError, UnicodeDecodeError) as error:
         raise DataError(f"{name} of data.tokenizer '{source}' is not valid JSON ({error}); repair it.") from error
-    if not isinstance(found, dict):
+    if not isinstance(content, dict):
         raise DataError(f"{name} of data.tokenizer '{source}' is no JSON object; repair it.")
-    return found
+    return content
 
 
 def _special_tokens(config: dict[str, Any]) -> dict[str, str]:
@@ -340,10 +361,10 @@ def _templates(
         files = {name: read(f"{_TEMPLATE_FOLDER}/{name}.jinja") for name in names}
         named = {"default": default} | {name: content for name, content in files.items() if content}
         return {name: decoded(content).replace("\r\n", "\n") for name, content in named.items()}
-    found = config.get("chat_template") or {}
-    if isinstance(found, list):
-        found = {str(one.get("name")): one.get("template") for one in found if isinstance(one, dict)}
-    texts = found if isinstance(found, dict) else {"default": found}
-    if not all(isinstance(one, str) for one in texts.values()):
+    stated = config.get("chat_template") or {}
+    if isinstance(stated, list):
+        stated = {str(entry.get("name")): entry.get("template") for entry in stated if isinstance(entry, dict)}
+    texts = stated if isinstance(stated, dict) else {"default": stated}
+    if not all(isinstance(text, str) for text in texts.values()):
         raise DataError(f"{SETTINGS_FILE} of data.tokenizer '{source}' has a chat template that is no text; repair it.")
     return texts

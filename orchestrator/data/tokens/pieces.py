@@ -43,8 +43,8 @@ def pieces(text: str, encode: Encode, word_ends: str | None = None, size: int = 
     start = context = 0
     for near in range(size, len(text) - size // 2, size):
         is_long = near - start > MAX_PIECE
-        if found := _cut(text, near, near + size // 2, encode, None if is_long else word_ends):
-            cut, following = found
+        if cut_and_context := _cut(text, near, near + size // 2, encode, None if is_long else word_ends):
+            cut, following = cut_and_context
             yield Piece(text[start:cut], context)
             start = max(0, cut - _CONTEXT)
             context = following
@@ -58,13 +58,16 @@ def pieces(text: str, encode: Encode, word_ends: str | None = None, size: int = 
 
 def _cut(text: str, start: int, end: int, encode: Encode, word_ends: str | None) -> tuple[int, int] | None:
     """Return a place in this range where a token ends, and the number of ids of the context before it."""
-    spaces = (found.start() for found in _BEFORE_SPACE.finditer(text, start, end))
+    spaces = (space.start() for space in _BEFORE_SPACE.finditer(text, start, end))
     for cut in islice((cut for cut in spaces if word_ends is None or text[cut] in word_ends), _TRIES):
         if halves := _halves(text, cut, _CONTEXT, encode):
             return cut, len(halves[0])
+    if word_ends is not None:
+        return None
     # Inside a word, tokens may depend on where it began: digits go in threes, and equal characters in fours or eights.
-    for pattern in (_BEFORE_PUNCTUATION, _BEFORE_CHANGE) if word_ends is None else ():
-        for cut in (found.start() for found in islice(pattern.finditer(text, start, end), _TRIES)):
+    # So the ids after the cut must also be the same with one to three more characters of context.
+    for pattern in (_BEFORE_PUNCTUATION, _BEFORE_CHANGE):
+        for cut in (match.start() for match in islice(pattern.finditer(text, start, end), _TRIES)):
             halves = _halves(text, cut, _CONTEXT, encode)
             others = (_halves(text, cut, _CONTEXT + more, encode) for more in (1, 2, 3))
             if halves and all(other and other[1] == halves[1] for other in others):

@@ -1,8 +1,11 @@
-"""Turns the documents of a corpus into those that are encoded.
+"""Prepares the documents of a corpus for encoding. `documents_of` applies three steps, lazily.
 
 1. Rows that a chat template has written already are recognised, so that their special tokens are read as such.
 2. End-of-text marks end a document, so a file with marks gives the same tokens as one row for each.
 3. Copies of the documents of `data.left_out` are left out.
+
+A *written* row is a text that already has the template's markup, such as `<|im_start|>user`. A *mark* is the name of an
+end-of-text token inside a text, such as `<|endoftext|>`.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ def documents_of(
 def _divided(
     corpus: Iterable[Document], config: DataConfig, notes: Notes, tokenizer: Tokenizer | None, are_written: bool | None
 ) -> Iterable[Document]:
+    """Apply steps 1 and 2, unless `data.split_at_marks` is off."""
     if not config.split_at_marks:
         return corpus
     if not isinstance(tokenizer, SubwordTokenizer):
@@ -73,7 +77,9 @@ def begin_written(documents: Iterable[Document], tokenizer: Tokenizer) -> bool:
         return False
     opening = _opening(tokenizer)
     first = list(islice(documents, _EXAMINED))
-    texts = (bytes(one)[:200].decode(errors="ignore") for one in first if isinstance(one, bytes | TextRow))
+    texts = (
+        bytes(document)[:200].decode(errors="ignore") for document in first if isinstance(document, bytes | TextRow)
+    )
     return 2 * sum(bool(opening.match(text)) for text in texts) >= len(first)
 
 
@@ -118,12 +124,14 @@ def _opening(tokenizer: SubwordTokenizer) -> re.Pattern[str]:
     if tokenizer.settings.get("chat_template"):
         with suppress(TemplateError):
             template = template_of(tokenizer, tokenizer.special_tokens)
+            # Render a turn with a placeholder, to see what the template writes before it.
             for roles in (["user"], ["system", "user"]):
                 text = template.render([new_turn(role, "\0") for role in roles]).lstrip().removeprefix(first).lstrip()
-                marks |= {found[0]} if (found := _MARKUP.match(text)) else set()
-                leads += (
-                    [re.escape(first) + "."] if text.startswith("\0") and tokenizer.beginning is None and first else []
-                )
+                if markup := _MARKUP.match(text):
+                    marks.add(markup[0])
+                # This template puts only the first token before a question, and plain texts do not get that token.
+                if text.startswith("\0") and tokenizer.beginning is None and first:
+                    leads.append(re.escape(first) + ".")
     turn = f"(?:{re.escape(first)}\\s*)?(?:{'|'.join(map(re.escape, sorted(marks))) or '(?!)'})"
     return re.compile(rf"\s*(?:{'|'.join([turn, *leads])})")
 
@@ -143,13 +151,13 @@ def _split_at_marks(documents: Iterable[Document], notes: Notes, own: str = "", 
             yield _without(start_mark, document) or document
             return
         start = 0
-        for found in pattern.finditer(document):
-            if found[0] == b"</s>" and _ends_in_struck_text(document, start, found.start()):
+        for mark in pattern.finditer(document):
+            if mark[0] == b"</s>" and _ends_in_struck_text(document, start, mark.start()):
                 continue
-            notes.add(Topic.MARKS, found[0].decode())
-            if (part := _without(start_mark, document[start : found.start()])).strip():
+            notes.add(Topic.MARKS, mark[0].decode())
+            if (part := _without(start_mark, document[start : mark.start()])).strip():
                 yield part
-            start = found.end()
+            start = mark.end()
         if (part := _without(start_mark, document[start:])).strip():
             yield part
 
@@ -163,6 +171,7 @@ def _split_at_marks(documents: Iterable[Document], notes: Notes, own: str = "", 
 
 
 def _without(first: bytes, part: bytes) -> bytes:
+    """Remove the name of the first token from the beginning of a part, if it is there."""
     return part.lstrip().removeprefix(first) if first and part[:200].lstrip().startswith(first) else part
 
 
@@ -174,11 +183,11 @@ def _ends_in_struck_text(document: bytes, start: int, end: int) -> bool:
 
 def held_out_identities(config: DataConfig) -> list[str]:
     """Return what the key of a source in the cache needs of the sources that it leaves out."""
-    found = []
+    identities = []
     for corpus in _held_out(config):
         with suppress(DataError):
-            found.append(identity(corpus))
-    return found
+            identities.append(identity(corpus))
+    return identities
 
 
 def _without_held_out(
@@ -197,7 +206,10 @@ def _without_held_out(
 
 
 def _held_out(config: DataConfig, columns: tuple[str, ...] = ()) -> Iterator[Corpus]:
-    """Shards have no documents. If a source cannot be read, whoever validates or evaluates on it says why."""
+    """Open each source that is left out, in every way in which it may be read.
+
+    Shards have no documents. A source that cannot be read is skipped: whoever validates or evaluates on it says why.
+    """
     fields = dict.fromkeys((config.field, DataConfig.field))  # an entry of a mix may have a field of its own
     readings = dict.fromkeys(((), columns))  # the validation has the columns, and a task need not
     for name, field, asked in product(config.sources_left_out, fields, readings):
@@ -206,7 +218,7 @@ def _held_out(config: DataConfig, columns: tuple[str, ...] = ()) -> Iterator[Cor
 
 
 def _rows(documents: Iterable[Document], config: DataConfig) -> Iterator[tuple[Document, ...]]:
-    """The two answers of a pair stay together."""
+    """Group the documents by row, so that the two answers of a preference pair stay together."""
     each = iter(documents)
     return zip(each, each, strict=False) if config.field == PAIR_FIELD else zip(each)
 

@@ -1,4 +1,4 @@
-"""Turns a prompt into ids, for every way to generate."""
+"""Turns a prompt, which is a text or a conversation, into token ids. All ways to generate use this."""
 
 from __future__ import annotations
 
@@ -44,16 +44,18 @@ class PromptEncoder:
         The name of a special token stays text in all that is passed in, so that a message, a tool or a tool's result
         cannot end its turn and write another. The template gets today's date.
         """
+        # Replace the names of special tokens in the input by random placeholders, render the template, and then encode
+        # the template's own special tokens as tokens, and the restored names as plain text.
         mark = secrets.token_hex(8)
         names = dict[str, int]()
 
         def hidden(value: Any) -> Any:
             if isinstance(value, str):
                 return self._special_names.sub(
-                    lambda one: f"{mark}{names.setdefault(one[0], len(names))}x", _valid(value)
+                    lambda name: f"{mark}{names.setdefault(name[0], len(names))}x", _valid(value)
                 )
             if isinstance(value, Mapping):
-                return {hidden(key): hidden(one) for key, one in value.items()}
+                return {hidden(key): hidden(item) for key, item in value.items()}
             return list(map(hidden, value)) if isinstance(value, list | tuple) else value
 
         turns = hidden(messages)
@@ -78,10 +80,12 @@ class PromptEncoder:
             if number % 2:  # the template has written it
                 ids += self._tokenizer.encode_with_offsets(part)[0]
             else:
-                ids += self.subwords.ids_of(re.sub(rf"{mark}(\d+)x", lambda found: listed[int(found[1])], part))
+                ids += self.subwords.ids_of(
+                    re.sub(rf"{mark}(\d+)x", lambda placeholder: listed[int(placeholder[1])], part)
+                )
         return ids
 
 
 def _valid(text: str) -> str:
-    """JSON can hold half of a character, as when a client has cut a text in an emoji."""
+    """Replace lone surrogates, which JSON can hold, as when a client has cut a text in an emoji."""
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

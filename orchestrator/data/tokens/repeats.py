@@ -29,7 +29,7 @@ def repeat_key(content: bytes) -> tuple[bool, bytes]:
 
 
 class Repeats:
-    """Is shown all documents in order."""
+    """Collects the hashes of all documents in order, and then writes the table of those that are repeated."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
@@ -37,7 +37,7 @@ class Repeats:
         self._rows: list[tuple[int, int, int, bool, bytes]] = []
 
     def add(self, number: int, content: bytes, start: int, end: int) -> None:
-        """Take a document with the range of its tokens."""
+        """Add a document with the range of its tokens."""
         self._rows.append((number, start, end, *repeat_key(content)))
         if len(self._rows) == _ROWS_AT_ONCE:
             self._insert()
@@ -45,10 +45,10 @@ class Repeats:
     def write(self, file: IO[bytes]) -> tuple[int, int]:
         """Write a `REPEAT` for each document that has an equal one. Return their number, and that of the copies."""
         self._insert()
-        found = self._database.execute(_REPEATS)
+        cursor = self._database.execute(_REPEATS)
         written = 0
         copies = 0
-        while rows := found.fetchmany(_ROWS_AT_ONCE):
+        while rows := cursor.fetchmany(_ROWS_AT_ONCE):
             repeats = np.array(rows, REPEAT)
             file.write(repeats.tobytes())
             written = written + len(rows)
@@ -62,7 +62,7 @@ class Repeats:
 
 @contextmanager
 def finding_repeats() -> Iterator[Repeats]:
-    """Give a finder with a temporary database, which takes 40 bytes a document. Raises OSError."""
+    """Yield a `Repeats` with a temporary database, which takes 40 bytes a document. Raises OSError."""
     database = sqlite3.connect("")
     try:
         yield Repeats(database)

@@ -136,10 +136,11 @@ def _entry(
         except MaskedRowError:
             build(key, joins_rows=False)
 
-    found = cached(folder, key, listing_notes, on_build, partial(build, key, not columns))
-    if config.joins_rows or found.index is not None or not found.record.has_given_ids:
-        return found
-    # Only these get an entry of their own, so that no text is tokenised again for a change of order or packing.
+    entry = cached(folder, key, listing_notes, on_build, partial(build, key, not columns))
+    if config.joins_rows or entry.index is not None or not entry.record.has_given_ids:
+        return entry
+    # Only rows of ids that must stay apart get a second entry, so that no text is tokenised again for a change of order
+    # or packing.
     key = digest(key, "not joined")
     return cached(folder, key, listing_notes, on_build, partial(build, key, False))
 

@@ -1,4 +1,8 @@
-"""Tokenizers: bytes, or a subword vocabulary of the `tokenizers` library."""
+"""Tokenizers: bytes, or a subword vocabulary of the `tokenizers` library.
+
+`Tokenizer` is what the rest of Tessera needs of either kind. `SubwordTokenizer` wraps a tokenizer.json, its
+*definition*, and works out what that file does not state: which token separates documents, begins a text, or pads.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +112,7 @@ class ByteTokenizer:
 
 @cache
 def _byte_names() -> str:
-    """A byte-level BPE writes a visible byte as its character, and the others as U+0100 and the following ones."""
+    """Return the character by which a byte-level BPE writes each byte: itself if visible, else one from U+0100 on."""
     alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
     visible = {ord(character): character for character in alphabet if ord(character) < 256}
     others = iter(alphabet[len(visible) :])
@@ -135,7 +139,7 @@ class SubwordTokenizer:
         self._definition = definition
         self.settings: Mapping[str, Any] = dict(settings or {})
         added = self._library.get_added_tokens_decoder()
-        self.added: dict[int, str] = {token: one.content for token, one in added.items()}
+        self.added: dict[int, str] = {token: entry.content for token, entry in added.items()}
         self.special_ids = [token for token in sorted(added) if added[token].special]
         self.special_names = [added[token].content for token in self.special_ids]
         self.separator: int | None = self._first_known(
@@ -189,6 +193,7 @@ class SubwordTokenizer:
         return max(map(len, self._library.get_vocab(with_added_tokens=True)), default=1)
 
     def _first_known(self, *names: str | None) -> int | None:
+        """Return the id of the first of these names that the vocabulary has; None if it has none."""
         known = (self._library.token_to_id(name) for name in names if name)
         return next((token for token in known if token is not None), None)
 
@@ -253,7 +258,7 @@ class SubwordTokenizer:
         """Return the ids of each text. It uses all cores, and lets other threads run. Raises DataError."""
         with self.explained():
             encoded = self._library.encode_batch_fast(texts, add_special_tokens=False)
-        return [np.array(one.ids, dtype=np.uint32) for one in encoded]
+        return [np.array(encoding.ids, dtype=np.uint32) for encoding in encoded]
 
     @contextmanager
     def explained(self) -> Iterator[None]:
@@ -265,9 +270,9 @@ class SubwordTokenizer:
                 raise
             has_none = "unk" in str(error).lower()
             cause = "it meets a character that it does not know, and has no token for that" if has_none else "it fails"
-            mend = "train it with its unknown token among the special tokens, or " if has_none else ""
+            advice = "train it with its unknown token among the special tokens, or " if has_none else ""
             raise DataError(
-                f"data.tokenizer '{self._name}' cannot encode the corpus: {cause} ({error}); {mend}use another, such "
+                f"data.tokenizer '{self._name}' cannot encode the corpus: {cause} ({error}); {advice}use another, such "
                 "as data.tokenizer=bpe."
             ) from error
 

@@ -1,4 +1,4 @@
-"""Notices while a corpus is encoded that its tokenizer is the wrong one."""
+"""Notices while a corpus is encoded that its tokenizer is the wrong one, so that the start of a run can warn."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LIKE_A_NAME = re.compile(rb"<[^<>\s]{1,40}>|\[[/A-Z_]{2,24}\]")
 
 
 class TokenizerFit:
-    """Counts the signs that a tokenizer does not fit a corpus. It is shown each document with its ids."""
+    """Counts the signs that a tokenizer does not fit a corpus. Call `add` for each document, and then `finish`."""
 
     def __init__(self, tokenizer: Tokenizer, notes: Notes) -> None:
         self._tokenizer = tokenizer if isinstance(tokenizer, SubwordTokenizer) else None
@@ -31,9 +31,9 @@ class TokenizerFit:
         if self._tokenizer.unknown is not None:
             self._notes.add(Topic.UNKNOWN, number=int(np.count_nonzero(ids == self._tokenizer.unknown)))
         if names_are_text and (b"<" in text or b"[" in text):
-            for found in _LIKE_A_NAME.finditer(text):
-                if found[0] in self._names:
-                    self._notes.add(Topic.SPECIAL, example=found[0].decode())
+            for name in _LIKE_A_NAME.finditer(text):
+                if name[0] in self._names:
+                    self._notes.add(Topic.SPECIAL, example=name[0].decode())
         if self._left > 0:
             self._characters.update(text[: self._left].decode("utf-8", "ignore"))
             self._left -= len(text)
@@ -45,6 +45,9 @@ class TokenizerFit:
         letters = {letter: number for letter, number in self._characters.most_common() if letter.isalnum()}
         ids_of = self._tokenizer.ids_of
         unknown = self._tokenizer.unknown
-        if dropped := [one for one in letters if (ids := ids_of(one)) == ids_of(2 * one) and unknown not in ids]:
+        # A letter is dropped if doubling it adds no id, unless it is encoded as the unknown token.
+        if dropped := [
+            letter for letter in letters if (ids := ids_of(letter)) == ids_of(2 * letter) and unknown not in ids
+        ]:
             share = sum(letters[letter] for letter in dropped) / sum(letters.values())
             self._notes.add(Topic.DROPPED, example="".join(dropped[:5]), number=max(1, round(1000 * share)))

@@ -24,7 +24,9 @@ def as_its_class_splits(definition: str, config: dict[str, Any], model_type: Cal
     if types == ["Digits", "ByteLevel"]:
         parsed[part] = parsed[part][steps][1]
     elif types == ["Prepend", "Replace"] and model_type() != "mistral":
-        scheme = "never" if config.get("add_prefix_space") is False else "always" if config.get("legacy") else "first"
+        scheme = "always" if config.get("legacy") else "first"
+        if config.get("add_prefix_space") is False:
+            scheme = "never"
         spaces = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": scheme, "split": False}
         parsed |= {"normalizer": None, "pre_tokenizer": spaces}
     else:
