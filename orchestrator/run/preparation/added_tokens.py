@@ -1,4 +1,7 @@
-"""The tokens that were added to a tokenizer's learned vocabulary, and which of them a corpus has."""
+"""Lists the tokens that were added to a tokenizer's learned vocabulary, and finds which of them a corpus has.
+
+`new_tokens.py` uses this before a fine-tuning, to find tokens that the data need and the model has never learned.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,14 @@ def added_tokens(tokenizer: Tokenizer) -> dict[int, str]:
 
 
 def occurring(corpora: Iterable[TokenSequence], tokens: Collection[int]) -> tuple[set[int], set[int]]:
-    """Return which of `tokens` count in a loss somewhere, and which are only given somewhere."""
-    wanted = np.array([*tokens, *(~one for one in tokens)])
-    found = set[int]()
-    for ids in corpora if tokens else ():
+    """Return which of `tokens` occur where the loss counts them, and which where it does not (stored as `~id`)."""
+    if not tokens:
+        return set(), set()
+    wanted = np.array([*tokens, *(~token for token in tokens)])
+    seen = set[int]()
+    for ids in corpora:
         end = min(len(ids), SEARCHED if isinstance(ids, np.ndarray) else SEARCHED_IN_STORE)
         for start in range(0, end, AT_ONCE):
-            some = np.asarray(ids[start : min(end, start + AT_ONCE)], np.int32)
-            found.update(np.unique(some[np.isin(some, wanted)]).tolist())
-    return {one for one in found if one >= 0}, {~one for one in found if one < 0}
+            chunk = np.asarray(ids[start : min(end, start + AT_ONCE)], np.int32)
+            seen.update(np.unique(chunk[np.isin(chunk, wanted)]).tolist())
+    return {token for token in seen if token >= 0}, {~token for token in seen if token < 0}

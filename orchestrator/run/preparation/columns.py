@@ -1,4 +1,8 @@
-"""Decides `train.columns`. The loss names the columns, and only reading all rows shows their types."""
+"""Decides `train.columns`: the further numbers of each row, such as weights, that a custom loss asks for.
+
+The loss's arguments name the columns, but only reading all rows shows their types. So `resolve_data` calls
+`with_column_names` before it reads the data, and `with_column_types` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def with_column_types(config: RunConfig, found: Sequence[Column], vocab_size: in
 
 
 def with_invited_columns(config: RunConfig, vocab_size: int) -> RunConfig:
-    """Do the same for a site without the data, whose invitation has the types. Raises ValueError."""
+    """Return `with_column_types` for a site without the data, whose invitation has the types. Raises ValueError."""
     invited = [Column.parse(str(written)) for written in ticket_settings(config).get("train.columns", ())]
     if not {column.name for column in invited}.issuperset(column.name for column in columns_of(config.train)):
         return config  # it has another loss than the run, and comparing their settings says so

@@ -1,4 +1,8 @@
-"""Finds the values of a model's config.json that do not take effect. Such configs run, so these are warnings."""
+"""Finds the values of a model's config.json that do not take effect. Such configs run, so these are warnings.
+
+A user may build on a config.json of Hugging Face, and expect all its keys to apply. At the start of a run, each key
+that Tessera ignores or overrides gives a `SettingNotApplied` with the reason.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,9 @@ def replaced_ids(config: RunConfig, tokenizer: Tokenizer) -> Notes:
         "eos_token_id": tokenizer.separator,
     }
     for key, token in own.items():
-        given = config_value(content, key)
-        if given is not None and token not in (given if isinstance(given, list) else [given]):
-            yield _note(key, given, "the tokenizer decides the special tokens", token)
+        stated = config_value(content, key)
+        if stated is not None and token not in (stated if isinstance(stated, list) else [stated]):
+            yield _note(key, stated, "the tokenizer decides the special tokens", token)
 
 
 def _note(key: str, value: Any, reason: str, used: object = None) -> SettingNotApplied:
@@ -80,20 +84,23 @@ def _content(config: RunConfig) -> dict[str, Any]:
 
 
 def _is_passed_over(config: RunConfig, content: Mapping[str, Any]) -> bool:
-    """Whether the run has the config of its checkpoint, while the file that it came from says something else now."""
+    """Whether a resumed run uses its checkpoint's config, although the file that it came from has changed since."""
     model = config.model
     if not (model.config and model.generic and config.checkpoint.named) or "model.config" in config.checkpoint.named:
         return False
     new_config = _NEW_CONFIG.require("model.config")
     try:
-        now = new_config(content, model.vocab_size, model.pad_token_id)
+        current = new_config(content, model.vocab_size, model.pad_token_id)
     except ValueError:
         return True
-    return any(model.generic.config.get(key, value) != value for key, value in now.items())
+    return any(model.generic.config.get(key, value) != value for key, value in current.items())
 
 
 def _ignored(model: ModelConfig, content: Mapping[str, Any]) -> list[IgnoredValue]:
-    """Published files have many keys for other programs, so only those count there that look like a mistake."""
+    """Return the values that nothing reads.
+
+    A published file has many keys for other programs, so of a pretrained model only the likely typos are returned.
+    """
     if model.generic is None:
         return list(misspelt_values(content))
     ignored_values = _IGNORED_VALUES.require("A model of transformers' own layers")
@@ -101,6 +108,7 @@ def _ignored(model: ModelConfig, content: Mapping[str, Any]) -> list[IgnoredValu
 
 
 def _balance(model: ModelConfig, content: Mapping[str, Any]) -> Notes:
+    """Yield a note if the config's weight of the experts' load-balancing loss is not the one that the run uses."""
     key = next((name for name in BALANCE_WEIGHTS if config_value(content, name) is not None), "")
     weight = config_value(content, key)
     if not (key and model.generic and model.balanced_layers):

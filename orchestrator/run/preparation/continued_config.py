@@ -1,4 +1,12 @@
-"""Loads the config of a command. If it resumes, the checkpoint supplies the settings that the user does not name."""
+"""Loads the config of a command. If it resumes, the checkpoint supplies the settings that the user does not name.
+
+So a resume continues the same training without repeating its settings. Not all are inherited: those that describe the
+earlier machine or cluster are dropped, and so are those that the model's files decide, or that the user's changes make
+outdated.
+
+Settings are flat mappings of dotted keys. `written` are those that the user has given in files and arguments, and
+`stored` those of the checkpoint. `checkpoint.unset` lists the settings that a run has left to the driver's choice.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +59,12 @@ from sharding.plan.steering import SNAPSHOT_INTERVAL
 from sharding.pretrained.config_source import is_config_path
 
 OF_AN_OPEN_RUN = ("public.", "layout.reserved_stages", "layout.holders", "averaging.flowing")
+"""The settings that are inherited only if the resumed run stays an open one."""
 SOURCES = ("data.source", "data.mix")
 FOLLOWED = ("codec.name", "optimizer.beta2", "averaging.outer_lr", "train.validate_every")
+"""The settings whose defaults differ between releases. A reference run takes them from the run that it repeats."""
 DECIDE_WHAT_LEARNS = ("model.lora_rank", "model.train_routers")
-"""Several stored settings fit only the stored values of these."""
+"""The settings that decide which weights are trained. Several other stored settings fit only their stored values."""
 _CHOICE = ("checkpoint.resume", "checkpoint.url", "checkpoint.resume_commit", "checkpoint.resume_timeline")
 
 
@@ -77,7 +87,7 @@ def load_for(
     def loaded(warn: Callable[[str], object] | None, defaults: Given) -> RunConfig:
         config = load(path, arguments, layers=layers, warn=warn, defaults=defaults)
         unset = unset_settings(command, config, written)
-        if "checkpoint.unset" in defaults:  # the resumed run keeps what it has not left open itself
+        if "checkpoint.unset" in defaults:  # on a resume, only what the earlier run has left open stays open
             unset = [key for key in unset if key in defaults["checkpoint.unset"]]
         from_model = [key for key in _of_the_model(config) if key not in written and key not in defaults]
         return replace(config, checkpoint=replace(config.checkpoint, unset=unset, from_model=from_model))
@@ -88,7 +98,8 @@ def load_for(
             (warn or sys.stderr.write)("tessera: warning: A dry run reads no settings from a bucket.\n")
         return loaded(warn=warn, defaults=command_defaults(command, written))
     inherited: Given = {}
-    # The source may have been deleted since the command's first start. The run says what is wrong with a store.
+    # Read the store to resume from, or else the run's own, since the first may have been deleted since the command's
+    # first start. Errors are ignored here, because the run reports what is wrong with a store.
     for url in dict.fromkeys(filter(None, (asked.resume, asked.url) if asked.resume else ())):
         with contextlib.suppress(ValueError):
             manifest, _ = choose_checkpoint(Store.open(url), asked, frozenset())
@@ -122,7 +133,10 @@ def _of_the_model(config: RunConfig) -> list[str]:
 
 
 def _check_what_learns(stored: Given, written: Given, folder: str) -> None:
-    """Refuse the setting that the user has changed, before one that she has never set is found not to fit it."""
+    """Raise ConfigError if the user has changed one of `DECIDE_WHAT_LEARNS`.
+
+    Otherwise the error would be about an inherited setting that no longer fits, which the user has never set.
+    """
     named = plain_values(written, DECIDE_WHAT_LEARNS)
     asked = plain_settings(typed(named))
     for key in named:
@@ -147,6 +161,7 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     # The run may have had fewer stages for lack of nodes.
     stored = stored | {f"layout.{name}": value for name, value in stored["checkpoint.full_layout"].items()}
     kept = {key: value for key, value in as_written(stored).items() if key.startswith(INHERITED)}
+    # Collect the keys, or prefixes of keys, that are not inherited after all.
     unusable = [*OF_A_MACHINE, *left_to_model(stored)]
     if stored.get("mesh.invitation_dir") or "mesh.invitation_dir" in written:  # each site has its own devices
         unusable.append("local.")
@@ -161,11 +176,11 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     if "model.dtype" in written:
         unusable += [key for key in (COMPUTE_TYPE, WIRE_TYPE) if key in stored["checkpoint.unset"]]
     if stored.get("model.pretrained_hash"):  # its files decide the rest
-        own = (*CHANGEABLE, *(f"model.{name}" for name in (*CHOSEN, "revision", "trained_tokens")))
-        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(own)]
+        changeable = (*CHANGEABLE, *(f"model.{name}" for name in (*CHOSEN, "revision", "trained_tokens")))
+        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(changeable)]
     elif stored.get("model.architecture"):  # its config decides the rest
-        own = tuple(f"model.{name}" for name in (*CHOSEN, *new_architecture.CHANGEABLE, "revision"))
-        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(own)]
+        changeable = tuple(f"model.{name}" for name in (*CHOSEN, *new_architecture.CHANGEABLE, "revision"))
+        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(changeable)]
         if not dropout_rates(parse_architecture(stored["model.architecture"]).config):  # an edit may add a rate
             unusable.append("model.dropout")
         if _takes_stored_config(written):
@@ -173,29 +188,37 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     if stored.get("telemetry.wandb") == "disabled":  # but no checkpoint turns uploads on
         kept["telemetry.wandb"] = "disabled"
     changed = _changed(stored, written)
-    found = without_outdated({key: one for key, one in kept.items() if not key.startswith(tuple(unusable))}, changed)
+    inherited = without_outdated(
+        {key: value for key, value in kept.items() if not key.startswith(tuple(unusable))}, changed
+    )
     # A list stays, since the user may change single entries of it.
-    found = {key: one for key, one in found.items() if key not in written or isinstance(written[key], EntryChanges)}
-    if "train.steps" in found:
-        found["train.learned_loss"] = stored["train.learned_loss"]
-    if "train.seq_len" in found and changed.intersection(SOURCES):  # other conversations may be longer
-        found["data.lengthens_rows"] = True
-    if "data.field" in found:  # it is inherited, which is not the same as named
-        found["data.has_named_field"] = stored["data.has_named_field"]
-    tokenizer = found.get("data.tokenizer")
+    inherited = {
+        key: value for key, value in inherited.items() if key not in written or isinstance(written[key], EntryChanges)
+    }
+    # Some facts are inherited together with the setting that they belong to.
+    if "train.steps" in inherited:
+        inherited["train.learned_loss"] = stored["train.learned_loss"]
+    if "train.seq_len" in inherited and changed.intersection(SOURCES):  # other conversations may be longer
+        inherited["data.lengthens_rows"] = True
+    if "data.field" in inherited:  # it is inherited, which is not the same as named
+        inherited["data.has_named_field"] = stored["data.has_named_field"]
+    # Use the checkpoint's copy of the tokenizer if its path is not known here (*hidden*), or if `bpe` would learn
+    # another vocabulary from other data.
+    tokenizer = inherited.get("data.tokenizer")
     if has_hidden(tokenizer) or (tokenizer == "bpe" and changed.intersection(SOURCES)):
         with contextlib.suppress(ValueError):
-            found["data.tokenizer"] = stored_tokenizer(url, stored["data.tokenizer_hash"])
-    for key, value in found.items():
+            inherited["data.tokenizer"] = stored_tokenizer(url, stored["data.tokenizer_hash"])
+    for key, value in inherited.items():
+        # The checkpoint replaces the model's original files, unless it has only LoRA's adapters.
         if has_hidden(value) and key != "model.config" and (key != "model.pretrained" or stored["model.lora_rank"]):
             raise ConfigError(
                 f"checkpoint.resume: the checkpoint's run had {key}={value}, which was not found on this machine. "
                 f"Set {key} to where that is now."
             )
-    sources = {key: found[key] for key in SOURCES if key in found}
+    sources = {key: inherited[key] for key in SOURCES if key in inherited}
     has_files = any(local_path(place) is not None and "/" in place for place in written_paths(sources))
-    found["checkpoint.unset"] = stored["checkpoint.unset"]
-    return found | {"checkpoint.keeps_data": has_files and not any(key.startswith("data.") for key in written)}
+    inherited["checkpoint.unset"] = stored["checkpoint.unset"]
+    return inherited | {"checkpoint.keeps_data": has_files and not any(key.startswith("data.") for key in written)}
 
 
 def _takes_stored_config(written: Given) -> bool:

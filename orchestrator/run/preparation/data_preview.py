@@ -1,4 +1,4 @@
-"""Shows what a corpus of files would give, without reading all of it. A large one takes days to tokenise."""
+"""Implements `--preview`: shows what a corpus of files would give, since tokenising a large one takes days."""
 
 from __future__ import annotations
 
@@ -39,4 +39,5 @@ def preview_lines(data: DataConfig, count: int) -> Iterator[str]:
         part = Part(replace(listing, names=[name]), 0, is_saved_dataset=isinstance(corpus, SavedDataset))
         first = [text_of(document).decode(errors="replace") for document in islice(part.open(data, Notes()), 1)]
         yield f"\n{name} {'begins with:' if first else 'has no document.'}"
-        yield from (text[:_SHOWN_CHARACTERS] + " ..." * (len(text) > _SHOWN_CHARACTERS) for text in first)
+        for text in first:
+            yield text[:_SHOWN_CHARACTERS] + (" ..." if len(text) > _SHOWN_CHARACTERS else "")

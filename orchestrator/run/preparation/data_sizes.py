@@ -1,4 +1,11 @@
-"""The sizes of a run that follow from its data: `auto` lengths and steps, `train.epochs`, numbers of pairs."""
+"""Computes the sizes of a run that follow from its data: `auto` lengths and steps, `train.epochs`, numbers of pairs.
+
+`resolve_data` calls `with_data_sizes` before the launch, so that participants only see plain numbers. A site that joins
+takes them from its ticket, and a resumed run keeps its checkpoint's length if the tokens are the same.
+
+A *lesson* is a run with `train.objective=teach`, and *pairs* are the chosen and rejected answers of preference tuning.
+`on_build` is called before a source is tokenised, which may take long.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +34,14 @@ from orchestrator.run.preparation.lesson_hook import lesson_rules
 from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30
-"""With fewer pairs, an accuracy is uncertain by more than about a tenth."""
+"""With fewer held-out pairs, an accuracy is uncertain by more than about a tenth."""
 
 USUAL_LENGTH = 2048
 """Packing alone does not make rows longer than this, since memory grows with the length."""
 MAX_LENGTH = 8192
 """The limit of `auto` for a model that names no context."""
 TEXT_LENGTH = 512
+"""The greatest length that `auto` chooses for the sake of plain text, or of a lesson's ordinary conversations."""
 
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
@@ -51,10 +59,14 @@ def with_num_ids(config: RunConfig) -> DataConfig:
 
 
 def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    """Decide the objective, the packing, the length, the steps and the warm-up."""
     config = _with_sizes_of_ticket(config)
-    config = _with_whole_conversations(with_possible_objective(_as_begun(config, on_build), on_build), on_build)
+    config = _as_begun(config, on_build)
+    config = with_possible_objective(config, on_build)
+    config = _with_whole_conversations(config, on_build)
     train = config.train
     site = config.site
+    # Packing is turned off where it is impossible, and where the resumed checkpoint has unpacked samples.
     if config.data.packing:
         unpacked = replace(config, data=replace(config.data, packing=False))
         if train.has_pairs or not config.model.can_pack or (site.trains and _resumed_length(unpacked)):
@@ -62,22 +74,20 @@ def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
     if not (train.auto_seq_len or train.auto_steps or train.epochs or train.has_pairs):
         return config
     if site.trains and site.starts_all and config.data.is_here:
-        train = (
-            replace(train, seq_len=_resumed_length(config) or _length(config, on_build))
-            if train.auto_seq_len
-            else train
-        )
+        if train.auto_seq_len:
+            train = replace(train, seq_len=_resumed_length(config) or _length(config, on_build))
         if train.auto_steps or train.epochs or train.has_pairs:
             sized = replace(config, train=replace(train, auto_seq_len=False))
-            if (longer := with_earlier_rows(sized)) is not sized and continues_rows(longer, config.data, on_build):
+            longer = with_earlier_rows(sized)
+            if longer is not sized and continues_rows(longer, config.data, on_build):
                 sized = longer
-            found = describe(config.data, sized.train, on_build)
-            train = _counted(train, found, earlier_progress(sized, found.fingerprint))
+            description = describe(config.data, sized.train, on_build)
+            train = _counted(train, description, earlier_progress(sized, description.fingerprint))
     if train.auto_steps and train.teaches and train.validate_every and not train.epochs:
         train = replace(train, learned_loss=LEARNED_LOSS)
-    optimizer = (
-        replace(config.optimizer, warmup_steps=warmup_steps(train.steps)) if train.auto_warmup else config.optimizer
-    )
+    optimizer = config.optimizer
+    if train.auto_warmup:
+        optimizer = replace(optimizer, warmup_steps=warmup_steps(train.steps))
     config = replace(
         config,
         optimizer=optimizer,
@@ -132,9 +142,10 @@ def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
 
 
 def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
+    """Return `train.seq_len=auto`: enough for the longest conversation, within the limits of the model and the run."""
     wanted = 2
     corpora = OpenTokens(config.data, config.train).corpora(on_build)
-    if config.data.ordinary:  # these do not have to fit whole
+    if config.data.ordinary:  # a lesson's ordinary conversations may be cut
         first = len(config.data.sources())
         ordinary = slice(first, first + len(config.data.ordinary))
         wanted = min(TEXT_LENGTH, lesson_rules().ordinary_length(corpora[ordinary], packs=config.data.packing))
@@ -151,7 +162,11 @@ def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     doubled = 2 * wanted + 1
     if config.train.teaches:
         return wanted
-    if config.data.packing and doubled <= min(limit, USUAL_LENGTH) and all(one.index is not None for one in corpora):
+    if (
+        config.data.packing
+        and doubled <= min(limit, USUAL_LENGTH)
+        and all(corpus.index is not None for corpus in corpora)
+    ):
         # Conversations of about the same length share a row only if that holds two of them.
         return wanted if describe(config.data, replace(config.train, seq_len=wanted)).packed_rows else doubled
     return wanted
@@ -175,45 +190,48 @@ def _resumed_length(config: RunConfig) -> int:
     return 0
 
 
-def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> TrainConfig:
-    if found.lesson is not None:
-        steps = train.epochs * found.lesson.steps or max(found.lesson.least_steps, found.lesson.steps)
+def _counted(train: TrainConfig, description: DataDescription, begun: Progress) -> TrainConfig:
+    """Return the settings with the numbers of steps and pairs for these data. `begun` is where the run resumes."""
+    if description.lesson is not None:
+        steps = train.epochs * description.lesson.steps or max(description.lesson.least_steps, description.lesson.steps)
         return replace(
             train, steps=max(1, begun.steps_for(steps * train.num_microbatches * train.microbatch_size, train))
         )
     if train.auto_steps and not train.epochs:
-        wanted = max(MIN_PASSES * found.samples, MIN_STEPS * train.num_microbatches * train.microbatch_size)
+        wanted = max(MIN_PASSES * description.samples, MIN_STEPS * train.num_microbatches * train.microbatch_size)
         train = replace(train, steps=max(1, begun.steps_for(wanted, train)))
-    samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.samples
+    samples = (
+        min(description.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else description.samples
+    )
     if train.epochs:
         train = replace(train, steps=max(1, begun.steps_for(train.epochs * samples, train)))
     if not train.has_pairs:
         return train
     pairs = min(samples // 2, train.pairs or max(1, train.steps * train.pairs_per_step))
-    held_out = min(found.validation_windows, train.validation_microbatches * train.microbatch_size) // 2
+    held_out = min(description.validation_windows, train.validation_microbatches * train.microbatch_size) // 2
     return replace(train, pairs=pairs, held_out_pairs=held_out)
 
 
 def _with_sizes_of_ticket(config: RunConfig) -> RunConfig:
-    """Return the config with the sizes that it leaves to the data, if its tickets have them: it may have no data."""
+    """Return the config with the open sizes taken from its ticket, if it has one: this site may have no data."""
     if not config.site.trains or (invitation := invitation_of(config)) is None:
         return config
     train = config.train
-    told = invitation.settings
+    invited = invitation.settings
     names = []
     has_free_length = config.data.lengthens_rows and (train.seq_len == TrainConfig.seq_len or config.checkpoint.resume)
-    if train.auto_seq_len or (has_free_length and "train.seq_len" in told):
+    if train.auto_seq_len or (has_free_length and "train.seq_len" in invited):
         names.append("seq_len")
     if train.epochs or train.auto_steps:
         names.append("steps")
     if train.has_pairs:
         names += ["pairs", "held_out_pairs"]
-    if missing := [name for name in names if f"train.{name}" not in told]:
+    if missing := [name for name in names if f"train.{name}" not in invited]:
         raise ConfigError(
             f"The invitation in {config.site.folder} does not say train.{missing[0]}. Set it to a number."
         )
-    sizes: dict[str, Any] = {name: int(told[f"train.{name}"]) for name in names}
-    has_similar_questions = train.similar_questions and bool(told.get("train.similar_questions"))
+    sizes: dict[str, Any] = {name: int(invited[f"train.{name}"]) for name in names}
+    has_similar_questions = train.similar_questions and bool(invited.get("train.similar_questions"))
     config = replace(config, train=replace(train, similar_questions=has_similar_questions, **sizes))
     if has_free_length:
         check(config)

@@ -1,4 +1,9 @@
-"""What a run says about its data at the start, so that a user sees whether it is the right one."""
+"""Formats what a run prints about its data at the start, so that a user sees whether they are the right ones.
+
+`resolve_data` calls `data_lines` and `overlap_lines` once the corpus is open. They give its size, the passes over it,
+what was read and left out, and warnings with a remedy. Throughout, `found` is the description of the opened data,
+`asked` the section `train` before the data have decided its sizes, and `begun` the progress of a resumed run.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,11 @@ from sharding.train_config import TrainConfig
 MAX_PASSES = 4
 """Up to about four, repeated text is nearly as good as new text (Muennighoff et al. 2023)."""
 MANY_CUT = 0.05
-"""Share of the rows."""
+"""The run warns if more than this share of the rows is cut or left out."""
 MANY_UNKNOWN = 0.01
-"""Share of the tokens."""
+"""The run warns from this share of unknown tokens on."""
 MANY_SHARED = 0.05
-"""Share of the validation's passages."""
+"""The run warns if training has this share of the validation's passages."""
 MOST_SHARED = 0.5
 """Unrelated texts share passages, too, such as licences. Above this share, the validation is a part of the corpus."""
 
@@ -38,7 +43,7 @@ def data_summary(found: DataDescription, seq_len: int) -> str:
 
 
 def beginning(found: DataDescription) -> str:
-    """Quote the corpus. This is not for reports, which people pass on."""
+    """Return a quotation of the corpus's beginning. Keep it out of reports, which people pass on."""
     first = found.parts[0][2] if found.parts else found
     introduction = "It begins with" if first.conversations is None else "Only answers count, such as"
     if first.conversations is not None and first.row_noun == "row":
@@ -59,36 +64,40 @@ def data_lines(
         return lesson_rules().data_lines(found, config, asked or train, begun)
     lines = _training_lines(found, config, asked or train, begun)
     if found.columns:
-        lines.append(f"The loss gets the column{'s' * (len(found.columns) > 1)} {', '.join(map(str, found.columns))}.")
-    if (own := found.validation) is not None:
-        used = min(own.train_windows, train.validation_samples) // (1 + own.has_pairs)
-        more = "; train.validation_microbatches takes more" * (used * (1 + own.has_pairs) < own.train_windows)
-        total = counted(own.train_windows // (1 + own.has_pairs), "pair" if own.has_pairs else "sample")
-        reasons = shortened_counts(own.conversations, length_words(config)) if own.conversations else []
+        plural = "s" if len(found.columns) > 1 else ""
+        lines.append(f"The loss gets the column{plural} {', '.join(map(str, found.columns))}.")
+    if (validation := found.validation) is not None:
+        samples_each = 2 if validation.has_pairs else 1
+        used = min(validation.train_windows, train.validation_samples) // samples_each
+        more = "; train.validation_microbatches takes more" if used * samples_each < validation.train_windows else ""
+        total = counted(validation.train_windows // samples_each, "pair" if validation.has_pairs else "sample")
+        reasons = shortened_counts(validation.conversations, length_words(config)) if validation.conversations else []
         shortened = "".join(f", {reason}" for reason in reasons)
         lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
-        lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
+        lines += [f"  {line}" for line in reading_lines(validation.notes, config.data.validation, validation.tokens)]
     if asked is not None and asked.auto_seq_len and kind_of_run(config).speaks_of_settings:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     if asked is not None and asked.epochs:
         earlier = min(begun.updates, train.steps)
-        after = f" after the {earlier:,} of the checkpoint" * bool(earlier)
+        after = f" after the {earlier:,} of the checkpoint" if earlier else ""
         lines.append(f"train.epochs={asked.epochs:g} is {counted(train.steps - earlier, 'step')}{after}.")
     return lines
 
 
 def overlap_lines(found: DataDescription, config: RunConfig, *, has_begun: bool) -> list[str]:
-    """Return what of `data.validation` is trained on all the same: token ids and parts of documents cannot be left out.
+    """Return lines on how much of `data.validation` is also trained on.
+
+    Equal documents of text are left out of training, but token ids and parts of documents cannot be.
 
     It reads both. Raises DataError; ConfigError if that is most of the validation, unless the training `has_begun`.
     """
-    own = found.validation
-    if own is None or config.train.teaches:
+    held_out = found.validation
+    if held_out is None or config.train.teaches:
         return []
     where = "the training data"
-    if own.conversations is not None:
-        shared = [counted(found.shared, own.row_noun)] if found.shared else []
-        share = found.shared / own.documents
+    if held_out.conversations is not None:
+        shared = [counted(found.shared, held_out.row_noun)] if found.shared else []
+        share = found.shared / held_out.documents
     else:
         *trained, validation = OpenTokens(config.data, config.train).corpora(lambda: None)
         overlap = find_overlap([corpus for corpus in trained if corpus.index is None], validation)
@@ -140,6 +149,7 @@ def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
 def _source_lines(
     found: DataDescription, source: str, share: float, config: RunConfig, asked: TrainConfig, begun: Progress
 ) -> list[str]:
+    """Return the lines about one source, which gives this `share` of the run's samples."""
     train = config.train
     passes = share * begun.samples_after(train) / found.samples
     lines = [f"{_size_line(found, length_words(config))} The run makes {_passes(passes)} over them."]
@@ -147,9 +157,9 @@ def _source_lines(
         lines.append(f"They are packed into {counted(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
     elif config.data.packing and found.conversations is not None and found.train_windows > 1:
         wanted = 2 * found.conversations.longest - 1
-        mend = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
+        advice = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
         place = "sample" if found.row_noun == "row" else "row"
-        lines.append(f"Each {found.row_noun} has a {place} to itself, because no two fit into one{mend}.")
+        lines.append(f"Each {found.row_noun} has a {place} to itself, because no two fit into one{advice}.")
     elif found.conversations is not None and found.row_noun == "row":
         lines.append("Each row is a sample of its own.")
     elif found.has_given_ids and found.bytes:  # a file of ids has no rows, and counts no bytes
@@ -161,7 +171,7 @@ def _source_lines(
     lines += _copies(found.copies, found.row_noun if found.conversations else "document")
     lines += [*_lacks(found), *_fit(found.notes, found.tokens)]
     if (counts := found.conversations) is not None:
-        rows = found.documents // (1 + found.has_pairs)
+        rows = found.documents // 2 if found.has_pairs else found.documents
         if counts.cut + counts.beyond > MANY_CUT * rows and counts.longest > train.seq_len + 1:
             what = "rows" if found.row_noun == "row" else kind_of_run(config).row_noun
             lines.append(
@@ -178,9 +188,10 @@ def _source_lines(
             fewer = "an earlier checkpoint"
         else:
             fewer = "smaller steps (train.num_microbatches, train.microbatch_size)"
+        lower_weight = ", a lower weight" if len(config.data.mix) > 1 else ""
         lines.append(
             f"Warning: with {_passes(passes)}, the model may learn the data by heart. For at most {MAX_PASSES}, use "
-            f"more data{', a lower weight' * (len(config.data.mix) > 1)} or {fewer}."
+            f"more data{lower_weight} or {fewer}."
         )
     return lines
 
@@ -190,12 +201,12 @@ def length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
     limit = longest_length(config)
     if needed <= limit:
         return f"Set train.seq_len={'' if asked.auto_seq_len else 'auto, or '}{needed} for all of them."
-    longer = f", and set train.seq_len={limit}" * (config.train.seq_len < limit)
+    longer = f", and set train.seq_len={limit}" if config.train.seq_len < limit else ""
     return f"The model reads at most {limit:,} tokens: divide or shorten the longer conversations{longer}."
 
 
 def length_words(config: RunConfig) -> str:
-    """Return the length of a sample as people know it."""
+    """Return the length of a sample for a message: as the setting, or in tokens if the run's users know no settings."""
     length = config.train.seq_len
     return f"train.seq_len={length}" if kind_of_run(config).speaks_of_settings else f"{length:,} tokens"
 
@@ -205,7 +216,8 @@ def _size_line(found: DataDescription, limit: str) -> str:
     if found.has_given_ids:
         amount = f"{count(found.tokens)} token ids"
         if found.conversations is None:
-            documents = f" in {counted(found.documents, 'document')}" * (found.documents > 1 and not found.bytes)
+            has_documents = found.documents > 1 and not found.bytes
+            documents = f" in {counted(found.documents, 'document')}" if has_documents else ""
             return f"Training data: {amount}{documents}."
     if found.conversations is None:
         return f"Training data: {counted(found.documents, 'document')}, {amount}."
@@ -243,25 +255,31 @@ def shortened_counts(counts: ConversationCounts, limit: str) -> list[str]:
 
 
 def _passes(passes: float) -> str:
-    written = f"{passes:,.0f}" if passes >= 10 else f"{passes:.2g}" if passes >= 0.001 else "less than 0.001"
-    return f"{written} pass{'es' * (written != '1')}"
+    if passes >= 10:
+        written = f"{passes:,.0f}"
+    elif passes >= 0.001:
+        written = f"{passes:.2g}"
+    else:
+        written = "less than 0.001"
+    return "1 pass" if written == "1" else f"{written} passes"
 
 
 def counted(number: int, thing: str) -> str:
     """Return a number with its noun, such as `3 steps`."""
-    return f"{number:,} {thing}{'s' * (number != 1)}"
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
 def _examples(examples: list[str], of: int) -> str:
     more = f" and {of - len(examples):,} more" if of > len(examples) else ""
-    return ", ".join(shorten(one, 80) for one in examples) + more
+    return ", ".join(shorten(example, 80) for example in examples) + more
 
 
 def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
+    """Yield lines on the files that were read, and on the files and rows that were left out or changed."""
     taken = notes.of(Topic.TAKEN)
-    is_evident = [(kind == "text" or not source.endswith(".txt"), names) for kind, _, names in taken] == [
-        (True, [source])
-    ]
+    # Naming the files adds nothing if the source is the only one, unless a .txt was read as something else than text.
+    readings = [(kind == "text" or not source.endswith(".txt"), names) for kind, _, names in taken]
+    is_evident = readings == [(True, [source])]
     if taken and not is_evident:
         yield f"Files read: {'; '.join(f'{_examples(names, number)} (as {kind})' for kind, number, names in taken)}."
     if lists := [example for _, _, examples in notes.of(Topic.LIST) for example in examples]:
@@ -283,6 +301,7 @@ def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
 
 
 def _copies(copies: Copies, thing: str) -> Iterator[str]:
+    """Yield a line on the documents that equal an earlier one, and on what was done about them."""
     if not copies.count:
         return
     equal = f"{counted(copies.count, thing)} {'is' if copies.count == 1 else 'are'} equal to an earlier one"
@@ -309,7 +328,7 @@ def _lacks(found: DataDescription) -> Iterator[str]:
 
 
 def _fit(notes: Notes, tokens: int) -> Iterator[str]:
-    """Yield what says that the tokenizer does not fit the corpus."""
+    """Yield lines on the signs that the tokenizer does not fit the corpus."""
     advice = "Use a tokenizer for its language, or data.tokenizer=bpe."
     unknown = notes.total(Topic.UNKNOWN)
     if (share := unknown / max(1, tokens)) >= MANY_UNKNOWN:

@@ -2,6 +2,9 @@
 
 It need not be the end-of-text token of `data.tokenizer`: a chat model's is the end of a turn, and some programs only
 put the beginning of a text before each document.
+
+So `separator.py` has a few stretches of the ids read (*samples*), in which the special tokens (*marks*) are counted.
+The *divider* is the mark that an index shows at the ends of documents, or else the one that the counts suggest.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class DocumentEnds:
     tokens: int
     """The number of ids in the samples."""
     counts: Counter[int]
-    """How often they have each special token, and the expected one."""
+    """How often the samples have each special token, and the expected divider."""
     documents: int
     """The documents that end in the samples, as far as an index says so."""
 
@@ -47,7 +50,7 @@ class _Sample:
     tokens: int
     counts: Counter[int]
     last_tokens: list[int] = field(default_factory=list)
-    """Those of the documents that an index shows."""
+    """The last token of each document that an index shows in the sample."""
 
 
 def document_ends(ids: TokenSequence, tokenizer: Tokenizer, expected: int | None) -> DocumentEnds:
@@ -70,11 +73,14 @@ def document_ends(ids: TokenSequence, tokenizer: Tokenizer, expected: int | None
     dividers: dict[int, str] = {}
     by_index: dict[str, int] = {}
     for sample in samples:
+        # An index decides for its file if most of its documents end in the same mark. Otherwise the counts do.
         last, number = next(iter(Counter(sample.last_tokens).most_common(1)), (-1, 0))
         if last in marks and 2 * number > len(sample.last_tokens):
             by_index[sample.name] = last
         divider = by_index.get(sample.name, _divider(sample.counts, usual, tokenizer.beginning))
-        if divider is not None and (sample.name in by_index or divider == usual or sample.counts[divider] >= _ENOUGH):
+        if divider is None:
+            continue
+        if sample.name in by_index or divider == usual or sample.counts[divider] >= _ENOUGH:
             dividers.setdefault(divider, sample.name)
     indexed = [sample for sample in samples if sample.last_tokens]
     if indexed:  # so that documents and counts are of the same ids
@@ -103,20 +109,23 @@ def _of_file(file: FileIds, start: int, marks: set[int]) -> _Sample:
 
 
 def _counted(ids: Tokens, marks: set[int]) -> Counter[int]:
-    """A run of one token, such as padding, counts once."""
+    """Count the marks in these ids. A run of one token, such as padding, counts once."""
     is_first = np.append(True, ids[1:] != ids[:-1])
     return Counter(ids[is_first & np.isin(ids, list(marks))].tolist())
 
 
 def _divider(counts: Counter[int], expected: int | None, beginning: int | None) -> int | None:
-    """Return the id that divides a text with these special tokens."""
+    """Return the id that divides a text with these counts of special tokens; None if it has none.
+
+    It is `expected`, unless that is missing, or the most frequent other mark or `beginning` is far more frequent.
+    """
     others = sorted(counts.keys() - {expected, beginning}, key=lambda token: (counts[token], token), reverse=True)
-    found = [*others[:1], *([beginning] if beginning is not None and counts[beginning] else [])]
+    candidates = [*others[:1], *([beginning] if beginning is not None and counts[beginning] else [])]
     if expected is None or not counts[expected]:
-        return next(iter(found), None)
+        return next(iter(candidates), None)
     if len(others) > 1 and _MORE_OFTEN * counts[others[1]] > counts[others[0]]:
-        found.remove(others[0])  # the marks of turns come in pairs, many times in each document
-    return next((token for token in found if counts[token] >= _MORE_OFTEN * counts[expected]), expected)
+        candidates.remove(others[0])  # the marks of turns come in pairs, many times in each document
+    return next((token for token in candidates if counts[token] >= _MORE_OFTEN * counts[expected]), expected)
 
 
 def _starts(tokens: int, most: int) -> Sequence[int]:

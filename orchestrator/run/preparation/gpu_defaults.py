@@ -1,4 +1,8 @@
-"""On GPUs, a run computes in bf16, sends bf16 between stages and compiles kernels. On CPUs, nothing changes."""
+"""Chooses the dtypes and the compilation that a config leaves unset, from the devices that the run will get.
+
+On GPUs, a run computes in bf16, sends bf16 between stages and compiles kernels. On CPUs, nothing changes.
+`unset_choices.py` calls this before the launch, and it touches only the settings that `checkpoint.unset` lists.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def with_gpu_defaults(config: RunConfig, cluster: Survey) -> RunConfig:
     config = _with_devices(config, unset, has_gpus=gpus > 0)
     all_on_gpus = all(gpus_per_shard(local, gpus) for local in variants(config.local).values())
     sends_bf16 = all_on_gpus and _all_have_bf16(config, cluster) and _all_take_bf16(config)
-    if WIRE_TYPE in unset and sends_bf16:  # those values have no more digits, so nothing is lost
+    if WIRE_TYPE in unset and sends_bf16:  # activations are computed in bf16, so sending them so loses nothing
         return replace(config, codec=replace(config.codec, dtype="bf16"))
     return config
 
@@ -35,7 +39,7 @@ def with_gpu_defaults(config: RunConfig, cluster: Survey) -> RunConfig:
 def with_stored_choices(config: RunConfig, stored: Mapping[str, Any]) -> RunConfig:
     """Return the config with the unset types and kernels as a checkpoint's run has chosen them."""
     unset = config.checkpoint.unset
-    types = [stored[COMPUTE_TYPE], *(one["dtype"] for one in stored["local.overrides"])]
+    types = [stored[COMPUTE_TYPE], *(override["dtype"] for override in stored["local.overrides"])]
     if COMPUTE_TYPE in unset and "auto" in types:
         config = _with_devices(config, [COMPUTE_TYPE], has_gpus=True)
     if COMPILE in unset:
@@ -47,28 +51,33 @@ def with_stored_choices(config: RunConfig, stored: Mapping[str, Any]) -> RunConf
 
 
 def _all_take_bf16(config: RunConfig) -> bool:
+    """Whether every participant would compute in bf16 on a device that has it."""
     devices = variants(config.local).values()
     return all(local.compute_type(config.model.dtype, has_bf16=True) == "bf16" for local in devices)
 
 
 def _with_devices(config: RunConfig, unset: Collection[str], *, has_gpus: bool) -> RunConfig:
-    """Only participants on GPUs get `local.dtype=auto`, since that also means bf16 on some CPUs."""
+    """Return the config with `local.dtype` and `local.compile` set to `auto` where they are unset and GPUs are used.
+
+    Only participants on GPUs get `local.dtype=auto`, since that also means bf16 on some CPUs.
+    """
 
     def is_gpu(device: str) -> bool:
         return device in ("cuda", "mps") or (device == "auto" and has_gpus)
 
     local = config.local
-    if not any(is_gpu(one.device) for one in variants(local).values()):
+    if not any(is_gpu(variant.device) for variant in variants(local).values()):
         return config
     if COMPILE in unset:
         local = replace(local, compile="auto")
     if COMPUTE_TYPE in unset:
-        overrides = [
-            replace(one, dtype="auto" if is_gpu(one.device) else "model")
-            if one.device and not one.dtype and is_gpu(one.device) != is_gpu(local.device)
-            else one
-            for one in local.overrides
-        ]
+        overrides = []
+        for override in local.overrides:
+            # An override that changes the kind of device must not inherit the common dtype.
+            if override.device and not override.dtype and is_gpu(override.device) != is_gpu(local.device):
+                overrides.append(replace(override, dtype="auto" if is_gpu(override.device) else "model"))
+            else:
+                overrides.append(override)
         local = replace(local, dtype="auto" if is_gpu(local.device) else "model", overrides=overrides)
     return replace(config, local=local)
 
@@ -76,7 +85,7 @@ def _with_devices(config: RunConfig, unset: Collection[str], *, has_gpus: bool) 
 def _all_have_bf16(config: RunConfig, cluster: Survey) -> bool:
     """Whether the GPUs that the run may take have bf16. Those that an autoscaler has yet to start are assumed to."""
     kind = config.ray.with_choice_of_nodes(ShardNeeds())
-    seen = [cluster.memory.get(one.node_id) for one in cluster.machines if one.gpus and one.has_kind_of(kind)]
+    seen = [cluster.memory.get(node.node_id) for node in cluster.machines if node.gpus and node.has_kind_of(kind)]
     if not seen:
         return config.ray.accelerator_type not in TYPES_WITHOUT_BF16
     return all(free is not None and free.gpus and free.has_bf16 for free in seen)

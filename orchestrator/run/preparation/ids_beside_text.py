@@ -1,4 +1,8 @@
-"""Decides `data.field` for rows that have both a text and token ids, unless the user has named it."""
+"""Decides `data.field` for rows that have both a text and token ids, unless the user has named it.
+
+The text is read by default. But if the ids come with labels that mask tokens, or with a column that has a value for
+each token, the text would lose those, and so the ids are read instead.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +37,13 @@ def with_needed_ids(config: RunConfig, invited: str, on_build: Callable[[], None
     data = config.data
     train = config.train
     is_open = data.field == DataConfig.field and not (data.has_named_field or data.fingerprint or data.kept_tokens)
-    if not (is_open and config.site.trains and data.is_here) or train.has_pairs or train.teaches:
+    if not (is_open and config.site.trains and data.is_here):
+        return config
+    if train.has_pairs or train.teaches:
         return config
     columns = tuple(column.name for column in columns_of(train))
-    sources = (one for one, _ in data.sources() if one.field == data.field)
-    source = next((one.source for one in sources if _needs_ids(one, columns)), None)
+    sources = (part for part, _ in data.sources() if part.field == data.field)
+    source = next((part.source for part in sources if _needs_ids(part, columns)), None)
     if source is None:
         return config
     begun = filter(None, (invited, earlier_data(config)[0], *begun_on_texts(config)))
@@ -52,6 +58,7 @@ def with_needed_ids(config: RunConfig, invited: str, on_build: Callable[[], None
 
 
 def _needs_ids(data: DataConfig, columns: tuple[str, ...]) -> bool:
+    """Whether one of a source's first rows has ids with masked tokens, or with a column for each token."""
     with suppress(DataError):  # opening the source says what is wrong with it
         if data.source in NAMED_SOURCES or find_shards(data.source) is not None or not has_ids_beside_text(data):
             return False

@@ -4,6 +4,10 @@ The stages are the fewest that fit. A node's GPUs become the data parallel ranks
 of a microbatch divide evenly among them. The remaining GPUs become replicas, at most one for each microbatch of a step.
 Tensor, expert and context parallelism are added where the step is then estimated to be faster, or only then fits.
 What the user has set stays, and the batch never changes.
+
+`unset_choices.py` calls `with_layout` before the launch. A *split* (`Degrees`) says how one participant divides its
+stage among its GPUs, and `Degrees.cards` is their number. The *plain* layout adds only data parallelism to the split
+that the user has written. A *lack* is a phrase that says which memory is too small, and is empty if a layout fits.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ def with_layout(config: RunConfig, cluster: Survey) -> tuple[RunConfig, str]:
 
 
 def _needs(config: RunConfig, degrees: Degrees) -> ShardNeeds:
+    """Return the resources that one participant with this split asks Ray for."""
     local = degrees.applied_to(config.local)
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard or 1.0)
     return config.ray.with_choice_of_nodes(ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus))
@@ -93,11 +98,15 @@ class _Search:
             self._most_ranks = max(self._most_ranks, *(int(node.free_gpus) for node in nodes))
         memories = [cluster.memory[node.node_id] for node in nodes]
         self._memory: FreeMemory = max(memories, key=lambda memory: max(memory.gpus, default=0))
-        """That of the node with the largest GPU, by which splits are compared. `_lack` then checks each node."""
+        """The free memory of the node with the largest GPU, by which splits are compared. `_lack` checks each node."""
         self._compares_splits = on_gpus and bool(self._memory.gpus)
 
     def whole_layout(self) -> tuple[RunConfig, str]:
-        """Choose the stages, the replicas and the split."""
+        """Choose the stages, the replicas and the split. Return the config, and sentences that explain it.
+
+        It tries 1, 2, 3 ... stages until the plain layout fits. If fewer stages fit with another split, more are taken
+        only if they make a step `WORTH_MORE_STAGES` times as fast.
+        """
         device = "GPU" if self._on_gpus else "CPU"
         best: _Choice | None = None
         fewest = 0
@@ -109,12 +118,12 @@ class _Search:
             plain, lack = self._with_data_parallelism(stages)
             last = plain or last
             time_to_beat = best.step_s / WORTH_MORE_STAGES if best else math.inf
-            if found := self._fastest(stages, plain, lack, time_to_beat):
+            if choice := self._fastest(stages, plain, lack, time_to_beat):
                 why_not_fewer = f"With {counted(stages - 1, 'stage')}, {fewer_lack}." if fewer_lack else ""
                 if best is not None:
                     fewer = counted(best.config.layout.stages, "stage")
-                    why_not_fewer = f"With {fewer}, a step would take {best.step_s / found.step_s:.1f} times as long."
-                best = found
+                    why_not_fewer = f"With {fewer}, a step would take {best.step_s / choice.step_s:.1f} times as long."
+                best = choice
                 fewest = fewest or stages
             if (plain is not None and not lack) or (fewest and stages >= MOST_FURTHER_STAGES * fewest):
                 break
@@ -131,10 +140,10 @@ class _Search:
         if not self._compares_splits:
             return self._config, ""
         stages = self._config.layout.stages
-        found = self._fastest(stages, *self._with_data_parallelism(stages), math.inf)
-        if found is None or found.config.local.world_size == 1:
+        choice = self._fastest(stages, *self._with_data_parallelism(stages), math.inf)
+        if choice is None or choice.config.local.world_size == 1:
             return self._config, ""
-        return found.config, f"The run {self._use(found.config)} {_split_sentence(found)}"
+        return choice.config, f"The run {self._use(choice.config)} {_split_sentence(choice)}"
 
     def _with_data_parallelism(self, stages: int) -> tuple[RunConfig | None, str]:
         """Return the preferred layout that adds no other split and fits, or else the widest one and what it lacks."""
@@ -173,6 +182,8 @@ class _Search:
         for split in model_splits(self._config.model, self._most_ranks, kept):
             if split.cards == self._written.cards:
                 continue
+            # For each ZeRO stage, time only the first candidate that fits, and skip those that need more memory than
+            # one that did not.
             timed: set[int] = set()
             too_small: list[RunConfig] = []
             for candidate in self._candidates(stages, split):
@@ -196,7 +207,8 @@ class _Search:
             layout = replace(layout, stages=stages)
             if MODEL_SHARE in self._unset:
                 layout = replace(layout, max_model_share=LayoutConfig.max_model_share, auto_share=True)
-        for degrees, replicas in self._gpu_shapes(stages, split) if self._on_gpus else self._cpu_shapes(stages):
+        shapes = self._gpu_shapes(stages, split) if self._on_gpus else self._cpu_shapes(stages)
+        for degrees, replicas in shapes:
             zero_stages = [degrees.zero_stage]
             if ZERO_STAGE in self._unset and degrees.data_parallel * degrees.context_parallel > 1:
                 zero_stages.append(3)
@@ -228,7 +240,10 @@ class _Search:
         return sorted(shapes, key=lambda shape: (shape[0].cards * shape[1], shape[0].cards), reverse=True)
 
     def _cpu_shapes(self, stages: int) -> list[tuple[Degrees, int]]:
-        """Each node gets a participant. Two replicas share a single one, since each has one thread by default."""
+        """Return the degrees and replicas on CPUs, where each node gets one participant.
+
+        On a single node, two replicas share it, since each has one thread by default.
+        """
         replicas = self._config.layout.replicas
         if REPLICAS in self._unset:
             nodes = len(self._nodes)
@@ -236,7 +251,10 @@ class _Search:
         return [(self._written, replicas)] if replicas else []
 
     def _replicas(self, room: int) -> int:
-        """With local steps, the number of replicas changes what the model learns, so it does not follow the cluster."""
+        """Return the number of replicas, if there is room for this many of each stage.
+
+        With local steps, that number changes what the model learns, so it does not grow with the cluster.
+        """
         config = self._config
         useful = config.layout.replicas if config.averaging.has_local_steps else config.train.num_microbatches
         return min(room, useful, config.layout.max_replicas or room)
@@ -255,6 +273,7 @@ class _Search:
         return step_s
 
     def _step_s_with(self, config: RunConfig, local: LocalConfig) -> float:
+        """Estimate the time of a step with these local settings; infinity if a stage does not fit the largest GPU."""
         layout = config.layout
         run = ParticipantSections(**ParticipantSections.taken_from(config, local=local))
         gpu = WITH_NVLINK if self._memory.has_nvlink else WITH_PCIE
@@ -265,7 +284,8 @@ class _Search:
         update_s = 0.0
         for stage in dict.fromkeys((largest, stages[0], stages[-1])):
             needed = member_memory(run, stage, on_gpu=True).gpu.total
-            needed += self._memory.has_nvlink * nvlink_bytes(local.world_size)
+            if self._memory.has_nvlink:
+                needed += nvlink_bytes(local.world_size)
             if needed > gpu_bytes:
                 return math.inf
             work = Microbatches(config.train.microbatch_size, config.train.seq_len, most_in_flight(run))
@@ -283,6 +303,7 @@ class _Search:
             )
             microbatch_s = max(microbatch_s, times.kernels_s + times.bus_s)
             update_s = max(update_s, times.step_bus_s + self._averaging_s(config, stage, gpu.bus))
+        # The pipeline runs at the pace of its slowest stage. Filling and draining it adds stages - 1 slots.
         slots = math.ceil(config.train.num_microbatches / layout.replicas) + layout.stages - 1
         return (slots * microbatch_s + update_s) * handicap(Degrees.of(local))
 
@@ -293,11 +314,15 @@ class _Search:
         bandwidth = TRANSPORT_BYTES_PER_S
         if has_direct_links(config):
             bandwidth = bus * ranks if len(self._nodes) == 1 else NETWORK_BYTES_PER_S * ranks / self._most_ranks
+        # In an all-reduce, each replica sends 2 (n - 1) / n of its fp32 gradient.
         sent = 2 * (replicas - 1) / replicas * FP32 * trained_parameters(config.model, stage)
         return sent / bandwidth / config.averaging.interval
 
     def _lack(self, config: RunConfig) -> str:
-        """Return what is too small for a config's participants; empty if they fit. Unset snapshots give way first."""
+        """Return which memory is too small for a config's participants; empty if they fit.
+
+        Snapshots that the user has not asked for are not counted, since the run can do without them.
+        """
         if SNAPSHOT_INTERVAL in self._unset:
             config = without_snapshots(config)
         for node, group in placed(config, self._nodes):
@@ -335,6 +360,7 @@ def _needs_more(config: RunConfig, other: RunConfig) -> bool:
 
 
 def _against_plain(plain: RunConfig | None, lack: str, speedup: float) -> str:
+    """Return why a split was preferred to the plain layout, as the end of a sentence."""
     if plain is None:
         return "no other split has a place on these nodes"
     split = Degrees.of(plain.local).split_text()
@@ -348,6 +374,8 @@ def _split_sentence(choice: _Choice) -> str:
     degrees = Degrees.of(choice.config.local)
     if degrees.cards == 1:
         return ""
-    settings = degrees.split_text() + " local.zero_stage=3" * (degrees.zero_stage == 3)
+    settings = degrees.split_text()
+    if degrees.zero_stage == 3:
+        settings += " local.zero_stage=3"
     reason = f": {choice.reason}" if choice.reason else ""
     return f"Each participant has {settings}, the fastest split that fits{reason}."

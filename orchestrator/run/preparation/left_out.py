@@ -1,4 +1,9 @@
-"""Decides `data.left_out`: what a run validates or evaluates on, unless it has begun to train on that."""
+"""Decides `data.left_out`: the sources whose documents are removed from the training data.
+
+They are `data.validation` and the files of `telemetry.eval_tasks`. Removing documents changes the tokens, and a run
+that has begun must keep its tokens. So if the wanted list does not give that run's fingerprint, its earlier list and
+the empty one are tried.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,8 @@ def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[
         return replace(config, data=replace(data, left_out=list(dict.fromkeys(names))))
 
     if fingerprint and (wanted or earlier) and not _has_tokens(leaving(wanted), fingerprint, on_build):
-        for names in ([*wanted, *earlier], earlier, []) if earlier else ([],):
+        fallbacks: list[list[str]] = [[*wanted, *earlier], earlier, []] if earlier else [[]]
+        for names in fallbacks:
             if _has_tokens(leaving(names), fingerprint, on_build):
                 return leaving(names)
     return leaving(wanted)
@@ -44,24 +50,26 @@ def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[
 
 def has_its_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> bool:
     """Whether the data can be read so that they have `data.fingerprint`."""
-    found = _found(config, config.data.fingerprint, on_build)
-    return found is not None and found.fingerprint == config.data.fingerprint
+    description = _found(config, config.data.fingerprint, on_build)
+    return description is not None and description.fingerprint == config.data.fingerprint
 
 
 def has_documents_of(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> bool:
     """Whether the data have the documents of the run with this fingerprint, if they leave out what that run has."""
-    found = _found(with_left_out(config, fingerprint, on_build), fingerprint, on_build)
-    return found is not None and has_same_documents(found.fingerprint, fingerprint)
+    description = _found(with_left_out(config, fingerprint, on_build), fingerprint, on_build)
+    return description is not None and has_same_documents(description.fingerprint, fingerprint)
 
 
 def _has_tokens(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> bool:
-    if (found := _found(config, fingerprint, on_build)) is None:
+    """Whether the data, read with this config, have the tokens of the run with this fingerprint."""
+    if (description := _found(config, fingerprint, on_build)) is None:
         return False
-    is_same = has_same_corpora if found.has_given_ids else has_same_tokens  # see `has_other_ids`
-    return is_same(found.fingerprint, fingerprint)
+    is_same = has_same_corpora if description.has_given_ids else has_same_tokens  # see `has_other_ids`
+    return is_same(description.fingerprint, fingerprint)
 
 
 def _found(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> DataDescription | None:
+    """Open the data as the run with this fingerprint would, and describe them; None if that fails."""
     with contextlib.suppress(ValueError):  # opening the data says what is wrong with them
         sized = with_data_sizes(config, on_build)
         return describe(replace(with_num_ids(sized), fingerprint=fingerprint), sized.train, on_build)

@@ -1,4 +1,8 @@
-"""What the start of a run asks the extension for `train.objective=teach`."""
+"""The interface through which the start of a run consults the extension for lessons (`train.objective=teach`).
+
+A lesson teaches a model a few new rows, while `data.ordinary` keeps it close to its base. The core may not import the
+extension, so it gets the rules through a hook.
+"""
 
 from __future__ import annotations
 

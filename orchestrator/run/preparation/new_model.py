@@ -1,4 +1,4 @@
-"""What the start of a run says about a model that `model.config` describes."""
+"""Formats the lines that a run prints at its start about a new model whose architecture `model.config` describes."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def new_model_lines(config: RunConfig) -> Iterator[str]:
 def vocabulary_lines(config: RunConfig, ids: int) -> Iterator[str]:
     """Yield a warning if a tokenizer with this many ids leaves most of the model's unused. Raises ConfigError."""
     rows = config.model.vocab_size
-    found = f"data.tokenizer={config.data.tokenizer} has {ids:,} ids, and the model {rows:,}"
+    sizes = f"data.tokenizer={config.data.tokenizer} has {ids:,} ids, and the model {rows:,}"
     remedy = "name the model's own tokenizer, or set model.vocab_size=0 to fit the model to this one"
     if ids > rows:
-        raise ConfigError(f"{found}: {remedy}.")
+        raise ConfigError(f"{sizes}: {remedy}.")
     if 2 * ids <= rows:
-        yield f"Warning: {found}, most of which are never used: {remedy}."
+        yield f"Warning: {sizes}, most of which are never used: {remedy}."

@@ -1,4 +1,9 @@
-"""Finds at the start of a fine-tuning the tokens that its model has never learned, and gives them rows to train."""
+"""Finds at the start of a fine-tuning the tokens that its model has never learned, and gives them rows to train.
+
+A tokenizer may have added tokens, such as the marks of a chat template, for which the embedding and the head have no
+row, or only an untrained one. Missing rows are appended (`model.added_tokens`). LoRA freezes both tables, so there the
+rows of such tokens in the data are trained as well (`model.trained_tokens`).
+"""
 
 from __future__ import annotations
 
@@ -41,18 +46,21 @@ def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
             f"model.trained_tokens has the id {max(model.trained_tokens)}, but the last one is {model.vocab_size - 1}."
         )
     if model.lora_rank and source is not None and tokenizer.vocab_size <= model.vocab_size:
-        counted, given = occurring(source.corpora, names.keys())
-        found = sorted({*_untrained(model, counted, names), *(one for one in counted | given if one >= stored)})
-        model = replace(model, trained_tokens=sorted({*model.trained_tokens, *found}))
-        if found:
+        counted, uncounted = occurring(source.corpora, names.keys())
+        untrained = _untrained(model, counted, names)
+        appended = [token for token in counted | uncounted if token >= stored]
+        unlearned = sorted({*untrained, *appended})
+        model = replace(model, trained_tokens=sorted({*model.trained_tokens, *unlearned}))
+        if unlearned:
             lines.append(
-                f"The model has never learned {_named(found, names)}, which the data have. So those rows of the "
+                f"The model has never learned {_named(unlearned, names)}, which the data have. So those rows of the "
                 "embedding and the head are trained beside the adapters."
             )
     return replace(config, model=model), lines
 
 
 def _untrained(model: ModelConfig, counted: set[int], names: dict[int, str]) -> list[int]:
+    """Return those of the `counted` tokens whose rows in the published head look untrained."""
     if not counted:
         return []
     shape = model.vocab_size - model.added_tokens, table_width(model)

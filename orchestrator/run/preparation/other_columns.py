@@ -1,4 +1,8 @@
-"""A resume whose loss reads other columns. The fingerprint covers their values, but the samples may be the same."""
+"""Lets a run resume at its position in the data although its loss now reads other columns of the rows.
+
+The fingerprint covers the columns' values, so it changes with them. This file opens the data with the old columns and
+with the new. If the token ids and rows are equal, it records both fingerprints in `data.same_samples`.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,13 @@ def with_same_samples(config: RunConfig, on_build: Callable[[], None]) -> RunCon
         before = _opened(replace(config, train=earlier), on_build)
         if before.fingerprint != manifest.data_position["fingerprint"]:
             return config
-        # Without columns, rows of token ids would be joined.
-        for join_rows in (None, False) if config.data.join_rows is None else (config.data.join_rows,):
+        # Without columns, rows of token ids would be joined, so also try keeping them apart.
+        choices = (None, False) if config.data.join_rows is None else (config.data.join_rows,)
+        for join_rows in choices:
             data = replace(config.data, join_rows=join_rows)
-            now = _opened(replace(config, data=data), on_build)
-            if _have_same_rows(before, now):
-                return replace(config, data=replace(data, same_samples=f"{before.fingerprint} {now.fingerprint}"))
+            after = _opened(replace(config, data=data), on_build)
+            if _have_same_rows(before, after):
+                return replace(config, data=replace(data, same_samples=f"{before.fingerprint} {after.fingerprint}"))
     return config
 
 
@@ -49,10 +54,11 @@ def _opened(config: RunConfig, on_build: Callable[[], None]) -> CorpusTokens | M
     return OpenTokens(with_num_ids(sized), sized.train).open(on_build)
 
 
-def _have_same_rows(one: CorpusTokens | MixedTokens, other: CorpusTokens | MixedTokens) -> bool:
+def _have_same_rows(tokens: CorpusTokens | MixedTokens, other: CorpusTokens | MixedTokens) -> bool:
     """Whether the sources have the same rows, and take their turns in the same order."""
-    for (_, first), (_, second) in zip(sources_of(one), sources_of(other), strict=True):
-        index, other_index = first.corpus.index, second.corpus.index
+    for (_, first), (_, second) in zip(sources_of(tokens), sources_of(other), strict=True):
+        index = first.corpus.index
+        other_index = second.corpus.index
         if index is None or other_index is None or not np.array_equal(index, other_index):
             return False
         if not _have_same_ids(first.corpus.ids, second.corpus.ids):
@@ -60,6 +66,6 @@ def _have_same_rows(one: CorpusTokens | MixedTokens, other: CorpusTokens | Mixed
     return True
 
 
-def _have_same_ids(one: TokenSequence, other: TokenSequence) -> bool:
-    blocks = (slice(start, start + _COMPARED_AT_ONCE) for start in range(0, len(one), _COMPARED_AT_ONCE))
-    return all(np.array_equal(one[block], other[block]) for block in blocks)
+def _have_same_ids(ids: TokenSequence, other: TokenSequence) -> bool:
+    blocks = (slice(start, start + _COMPARED_AT_ONCE) for start in range(0, len(ids), _COMPARED_AT_ONCE))
+    return all(np.array_equal(ids[block], other[block]) for block in blocks)

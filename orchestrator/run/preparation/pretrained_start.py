@@ -1,4 +1,8 @@
-"""The start of a run from a pretrained model: pins its files, fetches them, and says what will be trained."""
+"""The start of a run from a pretrained model: pins its files, fetches them, and says what will be trained.
+
+To *pin* is to record the hashes of the weights' files in `model.pretrained_hash`, so that every participant, and every
+resume, gets the same weights. An *adapter* is a set of LoRA weights that the run continues.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ LOSS_COSTS = {
     "int6": "That raised the loss of SmolLM2-1.7B by 0.2 %, as int8 did.",
     "nf4": "That raised the loss of SmolLM2-1.7B by 16 %, and of SmolLM2-360M by 4 to 6 %, where int8 cost nothing.",
 }
-"""`scripts/bench large --only frozen_losses` and `scripts/bench finetune --only gain_kept` measure them."""
+"""What each type of frozen weights costs in loss. `scripts/bench large --only frozen_losses` and
+`scripts/bench finetune --only gain_kept` measure that."""
 
 
 def pinned(config: RunConfig) -> RunConfig:
@@ -110,7 +115,8 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     if not model.is_pretrained:
         return
     adapters = sum(layer_adapters(model))
-    own = parameter_count(model) - adapters - model.tie_embeddings * model.vocab_size * model.hidden_size
+    tied_head = model.vocab_size * model.hidden_size if model.tie_embeddings else 0
+    published = parameter_count(model) - adapters - tied_head  # a published model stores a tied head only once
     name = f"{model.pretrained} at {model.revision[:8]}" if model.revision else model.pretrained
     name = name if model.pretrained else "a pretrained one that this machine does not have"
     trained = "All are trained"
@@ -119,7 +125,7 @@ def start_lines(config: RunConfig) -> Iterator[str]:
         where = "further ones" if is_plain else f"beside {', '.join(adapted_matrices(model))}"
         trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} {where}"
     begins = kind_of_run(config).start_phrase
-    yield f"{begins} {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
+    yield f"{begins} {name}, {count(published)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
     if model.adapter:
         yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."
     yield from architecture_lines(model)
@@ -131,8 +137,8 @@ def start_lines(config: RunConfig) -> Iterator[str]:
         )
     if steps := len(config.codec_steps.calibrating):
         yield (
-            f"The codec is calibrated with the run's data: that takes {steps} more step{'s' * (steps > 1)} before the "
-            "first update. A run that resumes repeats that only with other boundaries or data."
+            f"The codec is calibrated with the run's data: that takes {steps} more step{'s' if steps > 1 else ''} "
+            "before the first update. A run that resumes repeats that only with other boundaries or data."
         )
     if 0 < model.max_positions < config.train.seq_len:
         yield f"train.seq_len={config.train.seq_len} is more than the {model.max_positions} tokens that it is made for."

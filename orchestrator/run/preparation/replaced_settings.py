@@ -1,4 +1,8 @@
-"""Finds the settings that the start of a run has replaced, because of its data, its model or its checkpoint."""
+"""Finds the settings that the start of a run has replaced, because of its data, its model or its checkpoint.
+
+Each gives a `SettingNotApplied` with the reason and the value that is used, so that no setting is changed silently.
+`asked` is the config before the data have decided its sizes, and `config` the one after.
+"""
 
 from __future__ import annotations
 

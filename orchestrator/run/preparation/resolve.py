@@ -1,4 +1,12 @@
-"""Fills in what a run config leaves open: the run id, and what the corpus decides."""
+"""Fills in what a run config leaves open: the run id, and what the corpus decides.
+
+The driver calls `resolve_config` before it starts any participant. That opens the data, tokenising them if necessary,
+and stores their fingerprint, the vocabulary size and the sizes that follow from them. It prints what it has found, and
+warns of settings that have no effect. Most decisions are `with_...` functions of this folder's other files.
+
+The config's `site` says what this command does: whether it `trains` or only serves, and whether it `starts_all`
+participants. If not, it has an invitation with the run's fingerprint, which its own data must match.
+"""
 
 from __future__ import annotations
 
@@ -131,7 +139,7 @@ def check_has_corpus(config: RunConfig, *, is_invited: bool) -> None:
 
 
 def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
-    """Return what a host should know of the settings that all members will share, before the stages are cut.
+    """Return what a club's host should know of the settings that all members will share, before the stages are cut.
 
     `asked` is her own config, and `config` that of the version, with its data.
     """
@@ -159,7 +167,7 @@ def _tell(
     report_event: Callable[[RunEvent], None] | None,
 ) -> None:
     """Report or print the settings that do not take effect, as far as this site's user has given them."""
-    # Whoever has chosen the shared ones has heard of them before the run was founded.
+    # Skip the run's shared settings if someone else has chosen them, who was warned before the run was founded.
     is_run_decided = config.mesh.has_ticket or not (config.site.chooses_start or config.site.gathers)
     for note in notes:
         if is_run_decided and is_of_run(note.setting):
@@ -182,6 +190,7 @@ def resolve_data(
         if console is not None:
             console.print(line)
 
+    # Pin the model, and find out how the sources are to be read. A run that has begun must read them as before.
     config = with_earlier_tokenizer(pinned(with_column_names(config)))
     if config.data.is_live and config.site.trains:
         return _resolve_live(config, say, report_event)
@@ -204,76 +213,87 @@ def resolve_data(
     if asked.teaches and config.site.trains:
         for line in lesson_rules().objective_lines(config, on_build):
             say(line)
+    # Decide the sizes that follow from the data.
     if asked.epochs and not asked.auto_seq_len:  # counting the samples would read the table of repeated documents
         config = _with_splits(config)
     unsized = config
     config = with_data_sizes(config, on_build)
     if config.site.trains:
         _tell(replaced_settings(unsized, config), config, console, report_event)
-    for line in start_lines(config) if config.site.trains else frozen_lines(config.model):
+    model_lines = start_lines(config) if config.site.trains else frozen_lines(config.model)
+    for line in model_lines:
         say(line)
     for line in switch_lines(config):
         say(line)
+    # A site that only serves or only computes reads no data.
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
     if config.data.source == NO_CORPUS and invited is not None:
         config = with_invited_columns(with_earlier_rows(config, invited.fingerprint), invited.vocab_size)
         return _with_data(_with_invited_separator(config, None), invited)
+    # Open the data.
     config = _with_splits(config)
     data = with_num_ids(config)
     if invited is not None:  # the run's hashes choose how text is split and ids are read; see `data/migrations/`
         fingerprint = data.fingerprint or invited.fingerprint
         data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash, fingerprint=fingerprint)
-    if (longer := with_earlier_rows(config)) is not config:
+    # If a resume has raised train.seq_len on the same corpus, go on from the position in the shorter rows.
+    longer = with_earlier_rows(config)
+    if longer is not config:
         longer = _with_splits(longer)
         split = dataclasses.replace(data, splits=longer.data.splits)
         if continues_rows(longer, split, on_build):
             config = longer
             data = split
     tokens = OpenTokens(data, config.train).open(on_build)
-    found = tokens.description
-    if config.model.is_pretrained and config.data.num_ids and not found.has_given_ids:
-        read_tokenizer(config.model.pretrained)  # texts need the tokenizer that the model lacks; this says so
-    config = with_column_types(config, found.columns, max(config.model.vocab_size, found.vocab_size))
-    if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
+    description = tokens.description
+    if config.model.is_pretrained and config.data.num_ids and not description.has_given_ids:
+        read_tokenizer(config.model.pretrained)  # raises: texts need the tokenizer that the model lacks
+    config = with_column_types(config, description.columns, max(config.model.vocab_size, description.vocab_size))
+    if description.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
-    begun = earlier_progress(config, found.fingerprint)
+    # Decide what needs the tokens themselves: the separator of documents, and the new tokens of a fine-tuning.
+    begun = earlier_progress(config, description.fingerprint)
     is_decided = not config.site.starts_all or bool(config.data.fingerprint and config.data.tokenizer_hash)
     has_begun = is_decided or bool(begun.samples)
     if is_decided:
-        config = _with_invited_separator(config, found.separator)
+        config = _with_invited_separator(config, description.separator)
         separator_lines: list[str] = []
     else:
         config, separator_lines = with_found_separator(config, tokens, has_begun=has_begun)
-    if found.lesson is not None and not has_begun:
-        lesson_rules().check(unsized, config, found)
+    if description.lesson is not None and not has_begun:
+        lesson_rules().check(unsized, config, description)
     config, token_lines = with_new_tokens(config)
-    validating = validated_as(config, found.fingerprint) if data.validation else config
-    lines = [*data_lines(found, validating, asked, begun), *pair_lines(config), *token_lines, *separator_lines]
+    # Tell the user what was found.
+    validating = validated_as(config, description.fingerprint) if data.validation else config
+    lines = [*data_lines(description, validating, asked, begun), *pair_lines(config), *token_lines, *separator_lines]
     if not has_begun or (console is not None and not config.mesh.has_ticket):
-        lines += overlap_lines(found, dataclasses.replace(config, data=data), has_begun=has_begun)
+        lines += overlap_lines(description, dataclasses.replace(config, data=data), has_begun=has_begun)
     if console is not None and not config.mesh.has_ticket:  # only the run's owner can change these
         lines += schedule_warnings(config.optimizer, config.train.steps)
         lines += ema_warnings(config.optimizer, config.train.steps)
         if not config.model.is_pretrained:
-            sized = dataclasses.replace(config.model, vocab_size=found.vocab_size)
+            sized = dataclasses.replace(config.model, vocab_size=description.vocab_size)
             lines += export_lines(dataclasses.replace(config, model=sized), tokens.tokenizer)
-    say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
+    say("\n".join([f"{lines[0]} {beginning(description)}", *lines[1:]]))
     if report_event is not None:
         report_event(DataFound(tuple(lines), tokens.padding_share()))
-    _tell(unused_with_data(config, found), config, console, report_event)
+    _tell(unused_with_data(config, description), config, console, report_event)
     _tell(replaced_ids(config, tokens.tokenizer), config, console, report_event)
+    # Refuse data that are not those of the run.
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
-        if expected and expected != found.fingerprint and not is_given_fingerprint(config, expected):
+        if expected and expected != description.fingerprint and not is_given_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
             hint = ", with the same weights" if data.mix else hint
-            why = difference(found.fingerprint, expected, has_validation=bool(data.validation))
+            why = difference(description.fingerprint, expected, has_validation=bool(data.validation))
             raise ConfigError(
-                f"{data.named} is not the run's data: it has the fingerprint {found.fingerprint}, "
+                f"{data.named} is not the run's data: it has the fingerprint {description.fingerprint}, "
                 f"the run {expected}; {why}. Use the same data at every "
                 f"site{hint}, or data.source=none at one that only computes."
             )
-    return _with_fitting_data(config, RunData(found.fingerprint, found.vocab_size, found.tokenizer), say)
+    return _with_fitting_data(
+        config, RunData(description.fingerprint, description.vocab_size, description.tokenizer), say
+    )
 
 
 def _resolve_live(
@@ -283,14 +303,14 @@ def _resolve_live(
     tokenizer = named_tokenizer(config.data)
     config, token_lines = with_new_tokens(with_separator(with_data_sizes(config), tokenizer.separator))
     rows = config.train.num_microbatches * config.train.microbatch_size
-    found = (
+    summary = (
         f"The source {config.data.part_name!r} gives its rows while the run trains, {rows:,} for each step. Nothing is "
         "held out, so there is no validation."
     )
-    for line in (*start_lines(config), *switch_lines(config), found, *token_lines):
+    for line in (*start_lines(config), *switch_lines(config), summary, *token_lines):
         say(line)
     if report_event is not None:
-        report_event(DataFound((found, *token_lines)))
+        report_event(DataFound((summary, *token_lines)))
     ids = tokenizer.vocab_size
     if config.data.tokenizer == "bytes":  # the source may have ids of its own
         ids = max(ids, with_num_ids(config).num_ids)
@@ -300,7 +320,7 @@ def _resolve_live(
 
 
 def _with_fitting_data(config: RunConfig, found: RunData, say: Callable[[str], None]) -> RunConfig:
-    """Return the config with these data, whose `vocab_size` is that of their tokenizer. Raises ConfigError."""
+    """Return the config with these data. Raises ConfigError if their tokenizer's `vocab_size` does not fit."""
     in_model = dataclasses.replace(found, vocab_size=config.model.vocab_size)
     if config.model.pretrained_hash:  # some models have more vectors than their tokenizer has ids
         if found.vocab_size > config.model.vocab_size:

@@ -1,4 +1,9 @@
-"""Decides `model.separator_id`: the token that ends a text, and at which `model.mask_documents` divides rows."""
+"""Decides `model.separator_id`: the token that ends a text, and at which `model.mask_documents` divides rows.
+
+With those masks, a token attends only to its own document, so they need the token that really stands between the
+documents. Tessera's own tokenising writes the tokenizer's separator. Ids from another program may have another one, or
+none, so they are sampled (`document_ends.py`). A *divider* is a token that was found to end documents.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,10 @@ RARE = 20
 
 
 def with_separator(config: RunConfig, separator: int | None, *, is_needed: bool = False) -> RunConfig:
-    """Return the config with this separator if it names none, and has masks or `is_needed`. Raises ConfigError."""
+    """Return the config with this separator, if it names none and needs one. Raises ConfigError.
+
+    It needs one if it has `model.mask_documents`, or if the caller says `is_needed`.
+    """
     model = config.model
     if model.separator_id >= 0 or not (model.mask_documents or is_needed):
         return config
@@ -61,6 +69,7 @@ def with_found_separator(
     if expected is None:
         return config, lines
     is_absent = model.mask_documents and any(not ends.counts[expected] for ends in sampled)
+    # Only the first fault is reported.
     for fault in _faults(config, expected, dividers, sampled, tokenizer):
         if not has_begun and (is_absent or not is_named):
             raise ConfigError(f"{config.data.named}: {fault}.")
@@ -72,21 +81,25 @@ def _faults(
     config: RunConfig, separator: int, dividers: dict[int, str], sampled: list[DocumentEnds], tokenizer: Tokenizer
 ) -> Iterator[str]:
     """Yield each reason why the separator does not divide all documents, with the remedy."""
-    own = _named(separator, tokenizer)
+    end = _named(separator, tokenizer)
     if dividers.keys() - {separator}:
-        found = (_named(token, tokenizer) + f" in {name}" * bool(name) for token, name in sorted(dividers.items()))
+        endings = (
+            _named(divider, tokenizer) + (f" in {name}" if name else "") for divider, name in sorted(dividers.items())
+        )
         yield (
-            f"the documents end in {', '.join(found)}, but the model would end a text only at {own}: tokenise all "
+            f"the documents end in {', '.join(endings)}, but the model would end a text only at {end}: tokenise all "
             "with the same end, or choose one in model.separator_id"
         )
+    if not config.model.mask_documents:
+        return
     remedy = "tokenise with it after each document, or set model.mask_documents=false"
-    for ends in sampled if config.model.mask_documents else ():
+    for ends in sampled:
         count = ends.counts[separator]
         if 2 * count < ends.documents:
-            yield f"only {count:,} of {ends.documents:,} documents end in {own}, so masks do not divide them: {remedy}"
+            yield f"only {count:,} of {ends.documents:,} documents end in {end}, so masks do not divide them: {remedy}"
         elif not count or (not ends.documents and ends.tokens > RARE * config.train.seq_len * count):
-            times = f"{count:,} time{'s' * (count != 1)}"
-            yield f"{own} occurs {times} in {ends.tokens:,} tokens, so masks divide hardly any row: {remedy}"
+            times = f"{count:,} time{'' if count == 1 else 's'}"
+            yield f"{end} occurs {times} in {ends.tokens:,} tokens, so masks divide hardly any row: {remedy}"
 
 
 def _named(token: int, tokenizer: Tokenizer) -> str:

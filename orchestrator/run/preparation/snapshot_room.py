@@ -1,4 +1,8 @@
-"""Leaves out the snapshots that a user has not asked for, if they would crowd a node's disk or memory."""
+"""Leaves out the snapshots that a user has not asked for, if they would crowd a node's disk or memory.
+
+By default each participant saves its stage to its node's disk every few steps. For a large model that can take more
+room than a node has, so the driver checks before the launch, and says what doing without them costs.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,12 @@ from sharding.plan.steering import MODEL_SHARE
 BYTES_PER_PARAMETER = 12
 """A snapshot has the fp32 weight and two moments of each trained parameter."""
 SNAPSHOTS_AT_ONCE = MAX_SNAPSHOTS + 1
-"""The oldest goes once a new one is whole. A keeper has as many: two commits of its own stage, and two of another."""
+"""The oldest snapshot is deleted only once a new one is complete. A node that keeps copies for others has as many: two
+commits of its own stage, and two of another."""
 DISK_SHARE = 0.5
 """The share of a disk's free room that snapshots may take. The nodes also keep checkpoints, which need as much."""
 SHARE_WITH_BUCKET = 0.85
-"""The same if the checkpoints go to a bucket. The rest is for caches and logs."""
+"""The share that snapshots may take if the checkpoints go to a bucket. The rest is for caches and logs."""
 COST_OF_A_LOSS = "A stage that loses its last replica then costs all steps since the newest checkpoint."
 
 
@@ -34,7 +39,7 @@ def without_snapshots(config: RunConfig) -> RunConfig:
 def with_room_for_snapshots(config: RunConfig, cluster: Survey, say: Callable[[str], None]) -> RunConfig:
     """Return the config without snapshots if any node lacks room for them. They help only if all stages have one."""
     kind = config.ray.with_choice_of_nodes(ShardNeeds())
-    nodes = [one for one in cluster.machines if one.node_id in cluster.disk and one.has_kind_of(kind)]
+    nodes = [node for node in cluster.machines if node.node_id in cluster.disk and node.has_kind_of(kind)]
     if not (nodes and has_large_snapshots(config)):
         return config
     plain = without_snapshots(config)
@@ -60,6 +65,7 @@ def tell_of_missing_copies(config: RunConfig, say: Callable[[str], None]) -> Non
 
 
 def _lack(group: Sequence[ParticipantSpec], plain: Sequence[ParticipantSpec], cluster: Survey, node: str) -> str:
+    """Return why a node has no room for its participants' snapshots, or "". `plain` are their specs without any."""
     parameters = sum(trained_parameters(spec.model, spec.stage) for spec in group)
     needed = SNAPSHOTS_AT_ONCE * BYTES_PER_PARAMETER * parameters
     url = group[0].checkpoint.url

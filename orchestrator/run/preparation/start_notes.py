@@ -1,4 +1,8 @@
-"""What a run says at its start about its settings: its layout, its rounds, its export and its custom methods."""
+"""Formats what a run prints at its start about its layout, its rounds, its export and its custom methods.
+
+These lines tell the user of consequences that the settings do not show, while those can still be changed. A *custom
+method* is a codec or an optimizer that the user has written.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ from sharding.pretrained.families import CLASSES
 
 MAX_STAGES_NAMED = 8
 MIN_LENGTH = 0.9
-"""Rounds that keep this share of the interval are not worth a word."""
+"""Rounds that keep this share of `averaging.interval` are not reported as shortened."""
 _OPTIMIZER_REMARKS: Hook[Callable[[RunConfig], Iterator[str]]] = Hook("sharding", "remarks", "remarks")
 _IGNORED_SETTINGS: Hook[Callable[..., Iterator[tuple[str, str]]]] = Hook("sharding", "remarks", "ignored_settings")
 
@@ -45,13 +49,14 @@ def layout_lines(config: RunConfig) -> list[str]:
     places = defaultdict(list)
     for spec in initial_specs(config):
         places[_ranks(spec.local, config)].append((spec.stage.index, spec.replica))
-    for ranks, who in places.items():
-        lines.append(f"{'Each participant' if len(places) == 1 else _named(who, layout.replicas)}: {ranks}.")
+    for ranks, participants in places.items():
+        lines.append(f"{'Each participant' if len(places) == 1 else _named(participants, layout.replicas)}: {ranks}.")
     lines.append(f"Codec between stages: {describe_boundaries(config.codec, layout.stages, config.model.dtype)}.")
     return lines
 
 
 def _cut(config: RunConfig) -> str:
+    """Describe which layers each stage has."""
     stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
     if len(stages) > MAX_STAGES_NAMED:
         return f"with {', '.join(str(len(stage.layers)) for stage in stages)} layers"
@@ -81,12 +86,13 @@ def _named(places: list[tuple[int, int]], replicas: int) -> str:
 
 
 def round_notes(config: RunConfig) -> list[str]:
-    """Return a sentence for each setting that shortens rounds, or does not happen just when it says."""
+    """Return a sentence for each setting that shortens the rounds of local steps, or whose timing they shift."""
     interval = config.averaging.interval
     every = config.train.validate_every
     notes = [note for extension in CONFIG_EXTENSIONS.all() for note in extension.round_notes(config)]
     if interval == 1:
         return notes
+    # A checkpoint ends a round, and so does a validation if those are rare.
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
     ends["checkpoint.interval"] = config.checkpoint.interval
     growth = config.averaging.growth
@@ -135,6 +141,7 @@ def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
 
 
 def _for_gguf(config: RunConfig, tokenizer: Tokenizer) -> str:
+    """Return a sentence on whether llama.cpp will load the export, which depends on the tokenizer."""
     model = config.model
     if sentencepiece_of(config.data, tokenizer):
         sentence = "llama.cpp will load it, too."
@@ -149,7 +156,7 @@ def _for_gguf(config: RunConfig, tokenizer: Tokenizer) -> str:
 
 
 def method_notes(config: RunConfig) -> list[str]:
-    """Return a sentence for each custom method that does not run as it would by itself, on made-up values."""
+    """Return a warning for each custom method that, in a trial on made-up values, does not run as it would alone."""
     notes = []
     if config.codec.description and _has_tried(config) and may_continue(config) and (flaw := codec_flaw(config)):
         notes.append(flaw)
@@ -171,5 +178,5 @@ def _has_custom_optimizer(config: RunConfig) -> bool:
 
 
 def _has_tried(config: RunConfig) -> bool:
-    """Whoever joins by a ticket has not agreed yet that a method is imported, and has not chosen it either."""
+    """Whether this site tries the custom methods. A joiner by ticket has not chosen them, nor allowed their import."""
     return config.site.trains and not config.mesh.has_ticket

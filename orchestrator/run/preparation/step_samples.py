@@ -21,8 +21,9 @@ class StepRows:
     """The samples of a step, or of a validation."""
 
     configured: CorpusTokens | MixedTokens
-    """Has the tokenizer."""
+    """The samples of the config's own sources, which also have the tokenizer."""
     source: Microbatches
+    """The samples that the step reads: `configured`, with the changes that the run has made since its start."""
     microbatches: list[range]
     """The numbers of the samples in each microbatch."""
 
@@ -53,7 +54,8 @@ def step_rows(config: RunConfig, run: Path | None, step: int | None, console: Co
     source = opener.steered(configured, steering) if steering else configured
     size = config.train.microbatch_size
     if step is None:
-        first, count = 0, config.train.validation_microbatches
+        first = 0
+        count = config.train.validation_microbatches
     elif step <= start.first_commit:
         raise ConfigError(
             f"Step {step} is before this run, which resumes after step {start.first_commit}. Name the output folder of "
@@ -62,12 +64,13 @@ def step_rows(config: RunConfig, run: Path | None, step: int | None, console: Co
     elif steering.codec_steps.prepares(step - 1):
         raise ConfigError(f"Step {step} trains on no samples: it calibrates the codec, or scores pairs.")
     else:
-        first, count = steering.sample_at(step - 1), steering.at(step - 1).train.num_microbatches
+        first = steering.sample_at(step - 1)
+        count = steering.at(step - 1).train.num_microbatches
     return StepRows(configured, source, [range(at, at + size) for at in range(first, first + count * size, size)])
 
 
 def _start_with(run: Path, step: int | None) -> RecordedStart:
-    """Return the start that has trained a step; the newest one for None."""
+    """Return the record of the run's start, or restart, that has trained a step; the newest one for None."""
     starts = recorded_starts(run.parent if run.is_file() else run)
     if not starts:
         raise ConfigError(f"--run {run} must be the output folder of a run, which has the file {NAME}.")

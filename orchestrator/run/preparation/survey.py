@@ -1,4 +1,8 @@
-"""Looks at the nodes on which a run will train, before its driver chooses what the config leaves unset."""
+"""Measures the free memory and disk of the nodes on which a run will train, before the launch.
+
+From the resulting `Survey`, the driver chooses what the config leaves unset: the layout, the dtypes, and whether there
+is room for snapshots (`unset_choices.py`).
+"""
 
 from __future__ import annotations
 
@@ -52,24 +56,24 @@ def survey(config: RunConfig, *, starts_cluster: bool) -> Survey:
     with handlers_kept():
         connect_driver(config, None)
     try:
-        found = machines()
+        nodes = machines()
         needs_all = STAGES in config.checkpoint.unset or has_large_snapshots(config)
-        asked = [one.node_id for one in found if one.gpus or (one.cpus and needs_all)]
+        asked = [node.node_id for node in nodes if node.gpus or (node.cpus and needs_all)]
         free = results({node: NodeDisk(node).submit(free_room) for node in asked}, ANSWER_S)
     finally:
         disconnect()
-    return _survey(found, free)
+    return _survey(nodes, free)
 
 
-def _survey(found: list[Machine], free: dict[str, tuple[FreeMemory, int]]) -> Survey:
+def _survey(nodes: list[Machine], free: dict[str, tuple[FreeMemory, int]]) -> Survey:
     memory = {node: memory for node, (memory, _) in free.items()}
-    return Survey(found, memory, {node: disk for node, (_, disk) in free.items()})
+    return Survey(nodes, memory, {node: disk for node, (_, disk) in free.items()})
 
 
 def free_room() -> tuple[FreeMemory, int]:
     """Return this node's free memory, and the free bytes on the disk of its participants' folders."""
     folder = state_folder()
-    return free_memory(), shutil.disk_usage(next(one for one in (folder, *folder.parents) if one.exists())).free
+    return free_memory(), shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
 
 
 def has_large_snapshots(config: RunConfig) -> bool:
@@ -81,8 +85,8 @@ def has_large_snapshots(config: RunConfig) -> bool:
 def placed(config: RunConfig, nodes: list[Machine]) -> list[tuple[str, list[ParticipantSpec]]]:
     """Return the id of each node with the first participants that it would get, without their overrides.
 
-    A launch recomputes activations by itself if that is needed, so these do, too. One that has to wait for a node is
-    taken to get one like the first.
+    A launch recomputes activations by itself if that is needed, so these specs do, too. A participant that has to wait
+    for a node is assumed to get one like the first.
     """
     layout = config.layout
     local = replace(recomputing(config.local), overrides=[])
@@ -99,5 +103,5 @@ def _like_this_machine(nodes: int) -> Survey:
     free, disk = free_room()
     cpus = float(allowed_cores())
     gpus = 0.0 if os.environ.get("CUDA_VISIBLE_DEVICES") == "" else float(gpu_count() or len(free.gpus))
-    found = [Machine("this machine", cpus, gpus, cpus, gpus, str(number)) for number in range(nodes)]
-    return _survey(found, {one.node_id: (free, disk) for one in found})
+    copies = [Machine("this machine", cpus, gpus, cpus, gpus, str(number)) for number in range(nodes)]
+    return _survey(copies, {node.node_id: (free, disk) for node in copies})

@@ -1,4 +1,8 @@
-"""Chooses the settings of `checkpoint.unset` from the cluster's hardware, or as the resumed run has chosen them."""
+"""Chooses the settings of `checkpoint.unset` from the cluster's hardware, or as the resumed run has chosen them.
+
+`checkpoint.unset` lists the settings that the user has left to the driver, such as the layout, the dtypes and the
+snapshots. The cluster is surveyed only if one of them needs it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,8 @@ def with_choices(config: RunConfig, survey: Callable[[], Survey], say: Callable[
     """
     stored = _resumed_settings(config)
     if stored:
-        # A command that is repeated shows by itself whether it limits the share, and a checkpoint need not say so.
+        # Only what the checkpoint's run has left unset stays so. The limit on the model's share is the exception: a
+        # repeated command shows by itself whether it sets one, and a checkpoint need not say so.
         unset = [key for key in config.checkpoint.unset if key in (MODEL_SHARE, *stored["checkpoint.unset"])]
         config = replace(config, checkpoint=replace(config.checkpoint, unset=unset))
     keeps_types = bool(stored) and config.site.starts_all  # among several sites, the checkpoint may be another's

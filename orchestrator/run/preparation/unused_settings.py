@@ -1,6 +1,9 @@
 """Finds the settings that cannot take effect beside the others. Such configs run, so these are warnings.
 
 A setting counts as given if it differs from its default.
+
+There is one function for each section of the config. `if_given(config, reason, *keys)` yields a `SettingNotApplied` for
+each of the keys that is given, which the start of a run prints.
 """
 
 from __future__ import annotations
@@ -95,32 +98,32 @@ def _optimizer(config: RunConfig) -> Notes:
             yield from if_given(config, f"the schedule {optimizer.schedule!r} has no argument of that name", *keys)
     if is_custom("optimizer", optimizer.name):  # only a trial shows what it uses
         return
-    found = traits(optimizer)
+    optimizer_traits = traits(optimizer)
     reason = f"optimizer.name={optimizer.name} does not use it"
-    if found.is_adaptive:
+    if optimizer_traits.is_adaptive:
         yield from if_given(config, reason, "optimizer.momentum")
     else:
         yield from if_given(config, reason, "optimizer.beta1", "optimizer.beta2", "optimizer.eps")
-    if not found.orthogonalizes:
+    if not optimizer_traits.orthogonalizes:
         yield from if_given(config, reason, "optimizer.muon_momentum")
     if config.model.lora_rank and not config.model.trained_tokens:
         yield from if_given(config, "LoRA does not train the embedding", "optimizer.embedding_lr_ratio")
 
 
 def _codec(config: RunConfig) -> Notes:
-    """A setting counts if any boundary uses it. A custom codec may use all, since built-in ones round for it."""
+    """Yield the codec's settings that no boundary uses. A custom codec may use all: built-in ones round for it."""
     codec = config.codec
     model = config.model
     if codec.custom_name:
         return
     boundaries = [codec.at(number) for number in range(config.layout.stages - 1)] or [codec]
-    methods = [codec_method(one.name) for one in boundaries]
+    methods = [codec_method(boundary.name) for boundary in boundaries]
     reason = f"codec.name={codec.name} does not use it"
     if not any(method.has_code_types for method in methods):
         yield from if_given(config, reason, "codec.forward", "codec.backward", "codec.block_size")
     if not any(method.sends_all_values for method in methods):
         yield from if_given(config, reason, "codec.dtype")
-    ratios = [one.ratio for one, method in zip(boundaries, methods, strict=True) if method.has_ratio]
+    ratios = [boundary.ratio for boundary, method in zip(boundaries, methods, strict=True) if method.has_ratio]
     has_own_ratio = not (model.is_pretrained and codec.ratio == UNCALIBRATED_RATIO)  # that is a fine-tuning's default
     if has_own_ratio and (not ratios or codec.even_bits):
         yield from if_given(config, "codec.bits takes its place" if ratios else reason, "codec.ratio")
@@ -153,7 +156,8 @@ def _data(config: RunConfig) -> Notes:
         yield from if_given(config, "only data.tokenizer=bpe trains a vocabulary", "data.vocab_size")
     if data.tokenizer in ("bytes", "bpe") and not config.model.is_pretrained:
         yield from if_given(config, f"data.tokenizer={data.tokenizer} is not from the Hub", "data.tokenizer_revision")
-    if data.source == STANDARD_LIBRARY and not (data.mix or data.validation or data.ordinary or data.replay):
+    has_other_sources = data.mix or data.validation or data.ordinary or data.replay
+    if data.source == STANDARD_LIBRARY and not has_other_sources:
         reason = f"data.source={STANDARD_LIBRARY} reads none of your files"
         yield from if_given(config, reason, "data.field", "data.encoding", "data.format", "data.id_type")
     if config.train.teaches:
@@ -204,16 +208,17 @@ def _checkpoint(config: RunConfig) -> Notes:
 
 
 def _local(config: RunConfig) -> Notes:
-    """A common setting counts if any participant has a use for it. An override counts for its own participants."""
-    found = variants(config.local)
-    for number, (prefix, local) in enumerate(found.items()):
-        users = [local] if number else list(found.values())
+    """Yield the common settings of `local` that no participant uses, and overrides that their own ones do not use."""
+    by_prefix = variants(config.local)
+    # The first variant is the common section, and the others are its overrides, in order.
+    for number, (prefix, local) in enumerate(by_prefix.items()):
+        users = [local] if number else list(by_prefix.values())
         written = config.local.overrides[number - 1] if number else local
-        if written.sequence_parallel and all(one.tensor_parallel == 1 for one in users):
+        if written.sequence_parallel and all(user.tensor_parallel == 1 for user in users):
             yield SettingNotApplied.of(f"{prefix}.sequence_parallel", True, "it needs tensor_parallel=2 or more")
-        if written.offload_dir and all(one.offload != "disk" for one in users):
+        if written.offload_dir and all(user.offload != "disk" for user in users):
             yield SettingNotApplied.of(f"{prefix}.offload_dir", shareable(local.offload_dir), "it needs offload=disk")
-        has_one_rank = all(one.copies == 1 and one.offload == "none" for one in users)
+        has_one_rank = all(user.copies == 1 and user.offload == "none" for user in users)
         if written.zero_stage in (2, 3) and has_one_rank and RANKS not in config.checkpoint.unset:
             reason = "data_parallel=1 leaves nothing to split"
             yield SettingNotApplied.of(f"{prefix}.zero_stage", local.zero_stage, reason)
