@@ -1,7 +1,9 @@
-"""A driver that takes the place of a dead one: it finds the living participants, and continues with their config.
+"""Lets a new driver take over the participants of a run whose driver has died.
 
-The note of the dead driver names the Ray cluster and the settings of its command. The participants know everything
-that was decided at their start, such as the checkpoint and the timeline, so nothing of that is chosen again.
+Participants keep training without their driver. When the user repeats the command, `starting.run` finds the dead
+driver's *note*, an `ActiveRun` file with the Ray cluster's address and the command's settings, and calls
+`find_living_site`. The participants know everything that was decided at their start, such as the checkpoint and the
+timeline, so the new driver continues with their config and chooses none of that again.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ ANSWER_S = 60.0
 STRAYS_S = 120.0
 """Ray ends a node, with its participants, about a minute after it has lost its head."""
 MAX_NAMED = 3
+"""An error names at most this many of the settings that differ."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,7 @@ class LivingSite:
     """The config with which they have started, with the new command's page and outputs."""
     participants: tuple[LaunchedParticipant, ...]
     genesis: Genesis
+    """The signed record of how the run began."""
 
 
 def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, str], None]) -> LivingSite | None:
@@ -63,6 +67,7 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
     with contextlib.ExitStack() as connection:
         connection.callback(ray.shutdown)
         actors = RunConnection(note.run_id, note.address, "").actors()
+        # A site that names no participants has started all of them.
         own = {name: actor for name, actor in actors.items() if name in (given.site.names or actors)}
         if not own:
             if given.site.starts_all:
@@ -95,6 +100,7 @@ def _wait_for_strays(run_id: str) -> None:
 
 
 def _check_same_command(note: ActiveRun, given: RunConfig) -> None:
+    """Raise ConfigError if the new command's settings differ from those of the dead driver's command."""
     keys = differing_settings(note, given)
     if keys:
         named = ", ".join(keys[:MAX_NAMED]) + (" and more" if len(keys) > MAX_NAMED else "")

@@ -1,4 +1,9 @@
-"""The ways in which a site ends before its run has finished: it stops the run, leaves it, goes away or detaches."""
+"""The ways in which a site ends before its run has finished: it stops the run, leaves it, goes away or detaches.
+
+A *site* is the participants that one command runs. The driver makes a `SiteEnding` after Ctrl+C, SIGTERM or a request
+to stop, and calls `choose`, then the method for that choice. *Stopping* ends the run for all sites. *Leaving* gives up
+this site's stages for good. *Going away* saves them for a later return. *Detaching* ends only the driver.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,7 @@ class SiteEnding:
         self._interrupt = interrupt
         self._have_stopped = False
         self._is_job = isinstance(interrupt, TerminatedError) and bool(submission_id())
-        """`ray job stop` soon kills this process. Participants outlive it, and finish by themselves."""
+        """Whether `ray job stop` is about to kill this process. Participants outlive it, and finish by themselves."""
 
     def choose(self) -> OnSignal:
         """Return how the site ends. After Ctrl+C on a terminal, the user is asked whether the run should continue."""
@@ -72,7 +77,7 @@ class SiteEnding:
         may_stop = site.on_signal is OnSignal.STOP_RUN or site.is_awaited
         if not may_stop or isinstance(self._interrupt, TerminatedError | StopRequestedError):
             return site.on_signal
-        if not can_ask(self._console) or not site.trains:  # its gateway is in this process
+        if not can_ask(self._console) or not site.trains:  # a run that only serves has its gateway in this process
             return site.on_signal
         self._telemetry.close_display()  # it would overwrite the question
         choices = {"s": OnSignal.STOP_RUN, "c": OnSignal.DETACH}
@@ -108,6 +113,7 @@ class SiteEnding:
             self._exit(EXIT_CODES["stopped"], is_saving=has_store(config))
 
     def _has_ended(self) -> bool:
+        """Return whether the participants have stopped and no feature is still saving, or the cluster is gone."""
         if is_cluster_gone():
             self._notify("The Ray cluster has ended, and the participants with it.")
             return True
@@ -171,7 +177,7 @@ class SiteEnding:
 
 
 def hand_over_lines(config: RunConfig) -> list[str]:
-    """Return what a user has to know of a run that goes on without her driver."""
+    """Return the lines that tell the user what to expect of a run that continues without its driver."""
     return [*without_driver(config.checkpoint), *removal_without_driver(config)]
 
 

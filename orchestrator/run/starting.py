@@ -1,7 +1,8 @@
-"""Takes a command from its config to its `Driver`.
+"""Prepares a run from its config, and hands it to a `Driver`.
 
-It resolves the config, chooses the checkpoint, and claims the run's id, its report folder and its store. If the driver
-of the same command has died, the new one takes over its participants instead.
+`run` resolves the config and chooses the checkpoint to resume from. It then *claims* the run's id, report folder and
+store, so that no other run can use them meanwhile. If the driver of the same command has died and its participants
+still live, the new driver takes them over instead (`attach.py`).
 """
 
 from __future__ import annotations
@@ -124,10 +125,10 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
         return _without_log_if_finished(code, folder)
 
 
-def _attach(given: RunConfig, living: LivingSite, command_line: str, console: Console, watch: Watch | None) -> int:
+def _attach(requested: RunConfig, living: LivingSite, command_line: str, console: Console, watch: Watch | None) -> int:
     """Take the place of a dead driver, and return the exit code. Raises ConfigError if another one was faster."""
     start = living.config
-    asked = given.checkpoint
+    asked = requested.checkpoint
     # As for a first driver, `config` names a checkpoint only if the user has. Trustees ask who has chosen it.
     named = dataclasses.replace(
         start.checkpoint, resume_timeline=asked.resume_timeline, resume_commit=asked.resume_commit
@@ -149,11 +150,13 @@ def _attach(given: RunConfig, living: LivingSite, command_line: str, console: Co
 
 
 def _library_log(folder: Path, console: Console) -> contextlib.AbstractContextManager[int]:
+    """Return a block in which other libraries' output goes to a log file. It yields the terminal's descriptor."""
     write_in_background(console)
     return others_write_to(folder / LIBRARY_LOG)
 
 
 def _without_log_if_finished(code: int, folder: Path) -> int:
+    """Delete the libraries' log if the run has finished, and pass the exit code through."""
     if code == EXIT_CODES["finished"]:
         (folder / LIBRARY_LOG).unlink(missing_ok=True)
     return code

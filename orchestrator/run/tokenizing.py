@@ -1,4 +1,7 @@
-"""Writes a corpus as shards, in this process or on a Ray cluster, and says how to train on them."""
+"""Carries out `tessera tokenize`: writes a corpus as token shards, and prints the command that trains on them.
+
+The work runs in this process, or as tasks of a Ray cluster. A terminal shows a progress bar, and a log gets lines.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _BAR_CELLS = 20
 def tokenize(config: RunConfig, url: str, console: Console) -> None:
     """Write the config's `data.source` as shards at `url`, and show the progress. Raises ValueError."""
 
-    def say(line: str) -> None:
+    def notify(line: str) -> None:
         console.print(without_control_codes(line))
 
     path = local_path(url)
@@ -41,28 +44,33 @@ def tokenize(config: RunConfig, url: str, console: Console) -> None:
             data = replace(data, num_ids=data.num_ids or config.model.vocab_size)
         with _workers(config) as workers, bar:
             if not isinstance(workers, ThisProcess):
-                say(f"Running as tasks of a Ray cluster with {workers.count:,} CPU{'s' * (workers.count != 1)}.")
+                notify(f"Running as tasks of a Ray cluster with {workers.count:,} CPU{'s' * (workers.count != 1)}.")
             task = bar.add_task("Opening", total=None)
 
-            def show(now: Progress) -> None:
+            def show(current: Progress) -> None:
                 nonlocal logged
-                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}" if now.bytes else now.doing
-                bar.update(task, description=line, completed=now.share, total=None if now.share is None else 1)
-                if not console.is_terminal and (now.doing != logged.doing or _is_due(now, logged)):
-                    say(f"{now.doing} ..." if now.doing != logged.doing else _text_bar(now.share) + line)
-                    logged = now
+                line = (
+                    f"{current.doing}: {current.documents:,} documents, {size(current.bytes)}"
+                    if current.bytes
+                    else current.doing
+                )
+                bar.update(task, description=line, completed=current.share, total=None if current.share is None else 1)
+                if not console.is_terminal and (current.doing != logged.doing or _is_due(current, logged)):
+                    notify(f"{current.doing} ..." if current.doing != logged.doing else _text_bar(current.share) + line)
+                    logged = current
 
             written = write_shards(
                 data, url if path is None else str(absolute_path(path, "URL")), show, workers=workers
             )
     except KeyboardInterrupt:
-        say("Interrupted. The same command goes on, and keeps what is finished.")
+        notify("Interrupted. The same command goes on, and keeps what is finished.")
         raise
     record = written.shards.record
-    for line in () if written.was_complete else reading_lines(written.notes, data.source, record.tokens):
-        say(line)
-    say(_result(written, url))
-    say(f"Train on them with: tessera simulate {shlex.quote(f'data.source={url}')}")
+    if not written.was_complete:
+        for line in reading_lines(written.notes, data.source, record.tokens):
+            notify(line)
+    notify(_result(written, url))
+    notify(f"Train on them with: tessera simulate {shlex.quote(f'data.source={url}')}")
 
 
 def _workers(config: RunConfig) -> AbstractContextManager[Workers]:
@@ -75,11 +83,13 @@ def _workers(config: RunConfig) -> AbstractContextManager[Workers]:
     return ray_workers(address, "ray.address" if config.ray.address else "RAY_ADDRESS")
 
 
-def _is_due(now: Progress, logged: Progress) -> bool:
+def _is_due(current: Progress, logged: Progress) -> bool:
     """Whether a log gets another line: for each percent of a large corpus, or by bytes if its size is not known."""
-    if now.share is None or logged.share is None:
-        return now.bytes >= logged.bytes + LINE_BYTES
-    return (now.bytes >= LINE_BYTES or now.doing == COPYING) and int(100 * now.share) > int(100 * logged.share)
+    if current.share is None or logged.share is None:
+        return current.bytes >= logged.bytes + LINE_BYTES
+    return (current.bytes >= LINE_BYTES or current.doing == COPYING) and int(100 * current.share) > int(
+        100 * logged.share
+    )
 
 
 def _text_bar(share: float | None) -> str:
@@ -87,6 +97,7 @@ def _text_bar(share: float | None) -> str:
 
 
 def _result(written: Written, url: str) -> str:
+    """Return the sentence that says what was written."""
     record = written.shards.record
     shards = len(written.shards.manifest.shards)
     kind = "conversation" if record.conversations else "document"

@@ -1,4 +1,7 @@
-"""What follows the place of a finished run's model: texts that the model writes, and the command to export it."""
+"""Shows the user a finished model at work: prints sample texts, and the commands to try and to export the model.
+
+The driver calls `show_model_in_use` last, after it has printed where the final checkpoint is.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from orchestrator.environment.output.shareable import shareable
 if TYPE_CHECKING:
     from orchestrator.artifacts.export.generation import TextModel
 
-# At most, after a prompt and in a chat.
+# The most tokens that are generated to continue a prompt, and to answer in a chat.
 TEXT_TOKENS = 80
 ANSWER_TOKENS = 48
 
@@ -51,7 +54,7 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
 
 
 def _opens_here(url: str) -> bool:
-    """Whether the model is plain, or the user needs no other trustee for it."""
+    """Return whether this machine can load the model: it is not sealed (encrypted), or needs no other trustee."""
     try:
         manifest, _ = newest_good(Store.open(url))
         return needs_no_consent(manifest)
@@ -60,6 +63,7 @@ def _opens_here(url: str) -> bool:
 
 
 def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: Console) -> None:
+    """Print what the model writes for each prompt. After a fine-tuning, also print what the base model writes."""
     with console.status("The model writes"):
         from orchestrator.artifacts.export.generation import load_model
 

@@ -1,7 +1,9 @@
-"""What a resumed run takes over from its checkpoint, so that it continues the run that has written it.
+"""Copies into a resumed run's config what it needs from its checkpoint to continue the same training.
 
-That is the codec's calibration, the reference's scores, the changes by `tessera set`, and what decides its samples and
-losses. Where the user's settings no longer fit one of these, the run computes it anew.
+`resume.py` and `resumed_data.py` call these functions with the checkpoint's manifest, which has the earlier run's
+settings. They carry over the changes made by `tessera set`, whatever decides the samples and losses, and two kinds of
+special steps. *Calibration* steps fit a codec to the data. *Scoring* steps record how the *reference* model rates
+preference pairs, for DPO. Where the user's settings no longer fit one of these, the run computes it anew.
 """
 
 from __future__ import annotations
@@ -43,7 +45,10 @@ from sharding.plan.steering import DECAY_START, LAST_STEP, History
 
 
 def saved_run(manifest: Manifest) -> RunConfig:
-    """Return the sections of a checkpoint's run that decide its steps; the defaults for a run from scratch."""
+    """Return the settings that decide which steps of a checkpoint's run calibrate, score or train.
+
+    A run that started from scratch and scored no pairs has only training steps, so the defaults stand in for it.
+    """
     saved = saved_settings(manifest)
     config = RunConfig()
     has_scored = any(saved.get("train", {}).get(name) for name in ("pairs", "scoring_steps"))
@@ -89,7 +94,7 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
     commit = manifest.id.commit
     train = config.train
     earlier = before.codec_steps.scoring
-    ranges = [range(one.start, min(one.stop, commit)) for one in earlier if one.start < commit]
+    ranges = [range(span.start, min(span.stop, commit)) for span in earlier if span.start < commit]
     if train.has_pairs and config.site.trains:
         is_same = before.train.has_pairs and bool(earlier) and is_same_corpus(manifest, config)
         if not is_same and earlier and commit > earlier[-1].stop:
@@ -104,12 +109,15 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
             first = max([commit, *(step + 1 for step in config.codec_steps.calibrating)])
             ranges.append(range(first, first + train.scoring_length))
             report_event(ReferenceChosen(commit))
-    bounds = [bound for one in ranges for bound in (one.start, one.stop)]
+    bounds = [bound for span in ranges for bound in (span.start, span.stop)]
     return replace(config, train=replace(train, scoring_steps=bounds))
 
 
 def _check_same_validation(manifest: Manifest, config: RunConfig) -> None:
-    """Other held-out pairs would need a new reference, and the training would begin anew with it."""
+    """Raise ConfigError if the validation pairs have changed after the reference model was trained further.
+
+    Other held-out pairs would need a new reference, and the training would begin anew with it.
+    """
     may_change = any(extension.may_change_validation(config) for extension in CONFIG_EXTENSIONS.all())
     if not may_change and has_other_validation(manifest, config):
         raise ConfigError(
@@ -125,7 +133,7 @@ def _scored(config: RunConfig) -> object:
 
 
 def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
-    """Return the changes that stay. Raises ConfigError.
+    """Return the changes by `tessera set` that stay in force after the resume. Raises ConfigError.
 
     The same command continues the steered run. A setting that the user has edited since then has its new value.
     """
@@ -139,8 +147,8 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
     values = {}
     for key, value in history.values.items():
         section, _, name = key.partition(".")
-        now = getattr(getattr(config, section), name)
-        if saved.get(section, {}).get(name, now) == now:
+        configured = getattr(getattr(config, section), name)
+        if saved.get(section, {}).get(name, configured) == configured:
             values[key] = value
     if history and saved.get("optimizer", {}).get("schedule_start", 0) != config.optimizer.schedule_start:
         values.pop(LAST_STEP, None)  # a new schedule has its own end, also if that equals the one before the change
@@ -154,7 +162,10 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
 
 
 def after_skips(sample: int, commit: int, history: History, settings: CheckpointConfig) -> int:
-    """Return the first sample of a resumed run, given that of its manifest, which has no skip at its own commit."""
+    """Advance the manifest's next sample past the ranges that the run was told to skip, and return it.
+
+    The manifest's position does not yet include a skip at the checkpoint's own commit.
+    """
     if not history.skips:
         return with_uncounted_skips(sample, commit, settings)
     for first, stop in sorted(history.skips):
@@ -184,7 +195,7 @@ def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
         size = train.microbatch_size
     if (microbatches, size, seed) == train.validation_choice or not has_same_training_samples(manifest, config):
         return config
-    needed = -(-microbatches * size // train.microbatch_size)
+    needed = -(-microbatches * size // train.microbatch_size)  # rounded up
     train = replace(train, validation_microbatches=needed, earlier_validation=f"{microbatches}x{size}@{seed}")
     try:
         check(replace(config, train=train))
@@ -195,9 +206,10 @@ def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
 
 
 def with_earlier_holdout(config: RunConfig, manifest: Manifest, on_build: Callable[[], None]) -> RunConfig:
-    """Let a run with `data.validation` go on holding out what a checkpoint's run has, if their corpus is the same.
+    """Keep the earlier run's held-out fraction out of the training when a resume adds `data.validation`.
 
-    One more sample would give all others a new order. Raises DataError, KeyError.
+    This applies only to the same corpus. One more training sample would give all others a new order. Raises DataError,
+    KeyError.
     """
     if config.train.teaches or not (holdout := saved_holdout(manifest)):
         return config
@@ -219,16 +231,20 @@ def may_raise_loss(manifest: Manifest, config: RunConfig) -> bool:
 
 
 def resumed_losses(manifest: Manifest, config: RunConfig) -> list[float]:
-    """Return `checkpoint.resumed_losses`. After a change that may raise the loss, a rise would be no spike."""
+    """Return the recent losses against which the resumed run detects a spike (`checkpoint.resumed_losses`).
+
+    After a change that may raise the loss there are none, since a rise would be no spike.
+    """
     if not (config.train.max_spike_rollbacks and config.site.trains) or may_raise_loss(manifest, config):
         return []
-    if manifest.recent_losses or manifest.loss is None or OPEN in manifest.data_position:  # strangers report that one
+    # In an open run, `manifest.loss` was reported by strangers and is not trusted.
+    if manifest.recent_losses or manifest.loss is None or OPEN in manifest.data_position:
         return manifest.recent_losses
     return [manifest.loss]
 
 
 def with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
-    """Return the config with the checkpoint's `train.earlier_rows`, and its length if the rows get longer now."""
+    """Copy the checkpoint's history of sequence lengths, `train.earlier_rows`, and extend it if `seq_len` grows now."""
     train = config.train
     saved = saved_settings(manifest)["train"]
     rows = saved.get("earlier_rows", "")
@@ -240,7 +256,7 @@ def with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
 
 
 def with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
-    """Let a model keep its context when it goes on with shorter rows of other data."""
+    """Keep the model's trained context length when it continues with shorter sequences of other data."""
     saved = saved_settings(manifest)
     trained = saved.get("train", {}).get("seq_len", 0)
     if MAX_POSITIONS not in (saved.get("checkpoint", {}).get("from_model") or ()):  # else the config.json says it
@@ -254,7 +270,7 @@ def with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
 
 
 def with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
-    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
+    """Give a resumed LoRA run its checkpoint's `model.trained_tokens`. Only their embedding rows were saved."""
     saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
     if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
         report_event(RowsStayFrozen(", ".join(map(str, frozen[:5]))))

@@ -1,7 +1,9 @@
-"""Decides which checkpoints of earlier runs a resumed run deletes like its own, and names those that stay.
+"""Decides which checkpoints of earlier runs a resumed run may delete like its own, and reports those that stay.
 
-A chain of jobs is one training, although each may have another run id. The rules of retention cover that training up to
-the checkpoint from which each run has gone on. They spare finished models, branches, and what had other data.
+A chain of resumed jobs is one training, although each job may have another run id. So `keep_last` also covers each
+earlier run of the chain, up to the checkpoint from which the next one resumed. These runs are *continued*. Finished
+models, branches and checkpoints of other data are *spared*. `resume.py` calls this module once it has chosen the
+checkpoint.
 """
 
 from __future__ import annotations
@@ -55,25 +57,29 @@ def with_earlier_checkpoints(
         entries = recent_catalog(store, RetentionPolicy(settings.keep_last, settings.keep_every_n))
     except StoreError:  # claiming the store says what is wrong with it
         return config
-    found = {one.id: one.manifest for one in entries if one.manifest is not None}
-    later = [found[one.id] for one in entries if one.state is CheckpointState.GOOD and one.id > resumed.id]
-    spared = {id for id, one in found.items() if _is_finished_model(one)}
-    if resumed.id in ids and found.get(resumed.id, resumed) == resumed:  # otherwise it comes from another folder
-        continued = dict(_ancestors(resumed, found, config))
-        if continued and not later:  # the run's newer ones cannot be used
-            continued[resumed.run] = max([resumed.id, *(id for id, one in found.items() if one.run == resumed.run)])
-        runs = {one.run for one in found.values()} - {config.run_id}
+    manifests = {entry.id: entry.manifest for entry in entries if entry.manifest is not None}
+    later = [manifests[entry.id] for entry in entries if entry.state is CheckpointState.GOOD and entry.id > resumed.id]
+    spared = {id for id, manifest in manifests.items() if _is_finished_model(manifest)}
+    if resumed.id in ids and manifests.get(resumed.id, resumed) == resumed:  # otherwise it comes from another folder
+        continued = dict(_ancestors(resumed, manifests, config))
+        if continued and not later:  # the run's newer checkpoints are unusable, so retention covers them too
+            continued[resumed.run] = max(
+                [resumed.id, *(id for id, manifest in manifests.items() if manifest.run == resumed.run)]
+            )
+        runs = {manifest.run for manifest in manifests.values()} - {config.run_id}
         names = [f"{run}@{last.folder}" for run, last in continued.items() if run in runs]
         spared |= set(ids).intersection(_spared(resumed, later, config))
         # The last checkpoint of each run shows what that run has kept. Earlier releases have passed none of it on.
-        lasts = {found[id].run: found[id] for id in sorted(found) if id <= resumed.id} | {resumed.run: resumed}
-        for run in lasts.keys() - {config.run_id}:
-            spared.update(_kept_by(lasts[run], ids, config))
-        if resumed.run != config.run_id and (is_named or any(one.run == resumed.run for one in later)):
+        last_of_run = {manifests[id].run: manifests[id] for id in sorted(manifests) if id <= resumed.id} | {
+            resumed.run: resumed
+        }
+        for run in last_of_run.keys() - {config.run_id}:
+            spared.update(_kept_by(last_of_run[run], ids, config))
+        if resumed.run != config.run_id and (is_named or any(manifest.run == resumed.run for manifest in later)):
             spared.add(resumed.id)  # further runs may branch off there, as in a search for the best decay
         settings = replace(settings, continued=names)
     settings = replace(settings, spared=[id.folder for id in sorted(spared)])
-    uncovered = (id.folder for id, manifest in found.items() if not settings.may_delete(manifest, config.run_id))
+    uncovered = (id.folder for id, manifest in manifests.items() if not settings.may_delete(manifest, config.run_id))
     if staying := sorted({*settings.spared, *uncovered}):
         report_event(CheckpointsStay(", ".join(staying[-_NAMED:]), len(staying[:-_NAMED])))
     return replace(config, checkpoint=settings)
@@ -88,7 +94,7 @@ def _is_finished_model(manifest: Manifest) -> bool:
 
 
 def _ancestors(
-    resumed: Manifest, found: Mapping[CheckpointId, Manifest], config: RunConfig
+    resumed: Manifest, manifests: Mapping[CheckpointId, Manifest], config: RunConfig
 ) -> Iterator[tuple[str, CheckpointId]]:
     """Yield each run of this training with the last checkpoint of it that the training has gone through."""
     manifest = resumed
@@ -106,10 +112,10 @@ def _ancestors(
         if (began := resumed_in_own_store(start)) is None:
             return
         last = began  # that checkpoint may be gone, but not its timeline
-        parents = [id for id in found if id.timeline == last.timeline < manifest.id.timeline]
+        parents = [id for id in manifests if id.timeline == last.timeline < manifest.id.timeline]
         if not parents:
             return
-        manifest = found[max(parents)]
+        manifest = manifests[max(parents)]
 
 
 def _spared(resumed: Manifest, later: list[Manifest], config: RunConfig) -> Iterator[CheckpointId | None]:
@@ -122,14 +128,17 @@ def _spared(resumed: Manifest, later: list[Manifest], config: RunConfig) -> Iter
 
 
 def _kept_by(last: Manifest, ids: list[CheckpointId], config: RunConfig) -> Iterator[CheckpointId]:
-    """Yield the best checkpoint and the milestones of another run, as far as this run's own rules would delete them."""
+    """Yield another run's best and `keep_every_n` checkpoints, as far as this run's own rules would delete them."""
     best = last.best
     carried = config.checkpoint.best_before
+    # `carried` is the best checkpoint that this run has taken over. Its own rules already keep that one.
     if best and best.checkpoint and best.checkpoint in ids and best.checkpoint != (carried and carried.checkpoint):
         is_beaten = carried is not None and carried.kept_loss <= best.kept_loss
         if not is_beaten or why_not_comparable(last, config):
             yield best.checkpoint
     every = saved_settings(last).get("checkpoint", {}).get("keep_every_n")
-    now = config.checkpoint.keep_every_n
+    own_every = config.checkpoint.keep_every_n
     if every:
-        yield from (id for id in ids if id <= last.id and id.commit % every == 0 and (not now or id.commit % now))
+        yield from (
+            id for id in ids if id <= last.id and id.commit % every == 0 and (not own_every or id.commit % own_every)
+        )

@@ -1,4 +1,9 @@
-"""The last lines of a run: where its model is, of which step, and how to continue."""
+"""Prints the last lines of a run: where its model is, of which step, and how to continue the training.
+
+The driver calls `show_checkpoint` when the run ends. The lines rest on what the store really holds, so the final
+checkpoint is read and verified first. If it is missing, the run's events give the reason. A *sealed* store is
+encrypted, and only its *trustees* can open it. A *guest* is a site that has joined with a ticket.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ def show_checkpoint(
         last_commit: the newest one that is known.
         continues: the run goes on without this command.
         is_remote: this may be another machine than those of the run, and lack its folders.
-        begins_anew: as for `with_store`.
+        begins_anew: repeating the command would take a new folder, as in `with_store`.
     """
     events = list(events)
     url = config.checkpoint.url
@@ -101,11 +106,11 @@ def show_checkpoint(
 def final_commit(config: RunConfig, events: Iterable[Event]) -> int:
     """Return the last commit of a run that has finished."""
     last = config.total_steps
-    for one in events:
-        if one.name in (StoppedEarly.__name__, LessonLearned.__name__, SourceEnded.__name__):
-            return int(one.data["commit"])
-        if one.name == SettingsSteered.__name__:
-            last = int(one.data["total_steps"])
+    for event in events:
+        if event.name in (StoppedEarly.__name__, LessonLearned.__name__, SourceEnded.__name__):
+            return int(event.data["commit"])
+        if event.name == SettingsSteered.__name__:
+            last = int(event.data["total_steps"])
     return last
 
 
@@ -114,8 +119,8 @@ def _best_of(url: str, last: CatalogEntry) -> CatalogEntry:
     best = last.manifest.best if last.manifest is not None else None
     if best is not None and best.checkpoint is not None and best.checkpoint != last.id:
         with contextlib.suppress(StoreError):
-            found = inspect(store := Store.open(url), best.checkpoint)
-            return found if found.state is CheckpointState.GOOD and _is_whole(store, found) else last
+            entry = inspect(store := Store.open(url), best.checkpoint)
+            return entry if entry.state is CheckpointState.GOOD and _is_whole(store, entry) else last
     return last
 
 
@@ -130,7 +135,7 @@ def _best_line(last: Manifest) -> str:
 
 
 def has_store(config: RunConfig) -> bool:
-    """Whether a run has a place for checkpoints. A sealed one is not its guests'."""
+    """Return whether this site has a store for checkpoints. The guests of a sealed run have none."""
     if config.checkpoint.is_sealed and not config.site.role.has_sealed_store:
         return False
     return bool(config.checkpoint.url)
@@ -142,8 +147,10 @@ def is_saved(config: RunConfig, events: Sequence[Event]) -> bool:
     if has_store(config) or final_commit(config, events) in elsewhere:
         return True
     with contextlib.suppress(StoreError):  # a guest's sealed store
-        found = catalog(Store.open(config.checkpoint.url)) if config.checkpoint.url else []
-        return any(one.state is CheckpointState.GOOD and one.id.commit == final_commit(config, events) for one in found)
+        entries = catalog(Store.open(config.checkpoint.url)) if config.checkpoint.url else []
+        return any(
+            entry.state is CheckpointState.GOOD and entry.id.commit == final_commit(config, events) for entry in entries
+        )
     return False
 
 
@@ -176,34 +183,37 @@ def _how_to_continue(config: RunConfig, url: str, *, begins_anew: bool) -> str:
 def _resumed(config: RunConfig) -> CatalogEntry | None:
     """Return the checkpoint that the run has begun with, if any."""
     settings = config.checkpoint
+    if not settings.resume:
+        return None
     with contextlib.suppress(StoreError):
-        for found in catalog(Store.open(settings.resume)) if settings.resume else ():
-            if found.state is CheckpointState.GOOD and settings.resume_commit in (None, found.id.commit):
-                return found if _is_whole(Store.open(settings.resume), found) else None
+        for entry in catalog(Store.open(settings.resume)):
+            if entry.state is CheckpointState.GOOD and settings.resume_commit in (None, entry.id.commit):
+                return entry if _is_whole(Store.open(settings.resume), entry) else None
     return None
 
 
 def last_checkpoint(store: Store, run_id: str) -> CatalogEntry | None:
     """Return the newest undamaged checkpoint of a run, None if there is none. Raises StoreError."""
-    for found in catalog(store):
-        if found.manifest is None or found.manifest.run != run_id or found.state not in UNDAMAGED:
+    for entry in catalog(store):
+        if entry.manifest is None or entry.manifest.run != run_id or entry.state not in UNDAMAGED:
             continue
-        if _is_whole(store, found):
-            return found
+        if _is_whole(store, entry):
+            return entry
     return None
 
 
-def _is_whole(store: Store, found: CatalogEntry) -> bool:
-    assert found.manifest is not None
-    return found.manifest.tensor_bytes > MAX_VERIFIED_BYTES or inspect(store, found.id, deep=True).state in UNDAMAGED
+def _is_whole(store: Store, entry: CatalogEntry) -> bool:
+    """Verify every byte of a checkpoint. One above `MAX_VERIFIED_BYTES` passes without being read."""
+    assert entry.manifest is not None
+    return entry.manifest.tensor_bytes > MAX_VERIFIED_BYTES or inspect(store, entry.id, deep=True).state in UNDAMAGED
 
 
-def _described(url: str, found: CatalogEntry) -> str:
-    assert found.manifest is not None
-    count = found.manifest.tensor_bytes
+def _described(url: str, entry: CatalogEntry) -> str:
+    assert entry.manifest is not None
+    count = entry.manifest.tensor_bytes
     check = "every byte verified" if count <= MAX_VERIFIED_BYTES else "all files are there"
-    text = f"{url.rstrip('/')}/{found.id.folder} (step {found.id.commit}, {size(count)}, {check})"
-    return f"{text}. It would not be resumed: {found.problems[0]}" if found.problems else text
+    text = f"{url.rstrip('/')}/{entry.id.folder} (step {entry.id.commit}, {size(count)}, {check})"
+    return f"{text}. It would not be resumed: {entry.problems[0]}" if entry.problems else text
 
 
 def why_not_saved(events: Iterable[Event], last_commit: int) -> str | None:

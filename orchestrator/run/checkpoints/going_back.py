@@ -1,4 +1,9 @@
-"""A command that goes back or skips: what it gives up, how to keep that, and whether it has done so before."""
+"""Supports a command that resumes from an older checkpoint, or skips samples.
+
+`checkpoint.resume_timeline`, `resume_commit` and `skip_steps` are the command's *choice*. `given_up` warns of the later
+checkpoints that the choice leaves behind, and says how to keep them. A choice must take effect only once, so
+`follows_choice` tells a repeated command that an earlier start has applied it already.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ def given_up(config: RunConfig, asked: CheckpointConfig) -> list[StepsGivenUp]:
 
 
 def choice_of(settings: CheckpointConfig) -> str:
-    """Return how a command goes back or skips; empty if it does neither."""
+    """Return the command's choice as shell arguments; empty if it neither goes back nor skips."""
     return arguments({name: getattr(settings, name) for name in without_choice(settings)})
 
 

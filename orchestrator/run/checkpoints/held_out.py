@@ -1,4 +1,9 @@
-"""Hashes of the held-out text beside the checkpoints, so that it stays held out when a run resumes with more data."""
+"""Keeps validation text out of the training when a run resumes with a changed corpus.
+
+A changed corpus is split anew, so its validation part could have text that the model was trained on. Each run therefore
+saves hashes of its held-out passages in the store (`save_held_out`). A resumed run searches the new corpus for these
+passages, and holds out the same ones (`held_out_after`).
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
         return ""
     train = config.train
     if (saved := with_saved_rows(manifest, train)).earlier_rows:  # the hashes are those of the first rows
-        wanted = [one for one in wanted if one.length > train.seq_len or not one.beginning]
+        wanted = [passage for passage in wanted if passage.length > train.seq_len or not passage.beginning]
         train = saved
     return OpenTokens(config.data, train)().locate(wanted)
 
@@ -72,10 +77,10 @@ def about_validation(manifest: Manifest, config: RunConfig, held_out: str) -> st
     if config.data.source == NO_CORPUS or len(before["data"].get("mix") or ()) > 1:  # only the names can be compared
         is_same = shareable(before["data"]["validation"]) == shareable(config.data.validation)
         return SAME_VALIDATION if is_same else NOT_CLEAN
-    own = OpenTokens(config.data, config.train).corpora(lambda: None)[-1].record.fingerprint
+    validation_fingerprint = OpenTokens(config.data, config.train).corpora(lambda: None)[-1].record.fingerprint
     fingerprint = str(manifest.data_position.get("fingerprint"))
     length = with_saved_rows(manifest, config.train).row_lengths[0]
-    return SAME_VALIDATION if was_validated_on(fingerprint, length, own) else NOT_CLEAN
+    return SAME_VALIDATION if was_validated_on(fingerprint, length, validation_fingerprint) else NOT_CLEAN
 
 
 def _file(fingerprint: str, held_out: str) -> str:

@@ -1,4 +1,8 @@
-"""Deletes snapshots that a checkpoint has replaced. Unlike checkpoints, snapshots are never sealed."""
+"""Deletes snapshots that a checkpoint has replaced. Unlike checkpoints, snapshots are never sealed.
+
+The driver deletes its participants' snapshots once the final checkpoint is saved. A starting run deletes those that
+killed runs with the same store have left on this machine. *Sealed* means encrypted.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from orchestrator.run.local.run_claim import is_under_way
 
 
 def delete_snapshots(specs: Iterable[ParticipantSpec]) -> None:
-    """Delete those of participants that have ended, and whose folders outlive the run."""
+    """Delete the snapshots of ended participants whose folders outlive the run."""
     for spec in specs:
         if spec.folder:
             shutil.rmtree(spec.states_folder, ignore_errors=True)
@@ -27,7 +31,7 @@ def earlier_runs(config: RunConfig) -> set[str]:
     with contextlib.suppress(ValueError):  # claiming the store says what is wrong with it
         if config.checkpoint.url and config.site.starts_all:
             store = Store.open(config.checkpoint.url)
-            saved = {one.manifest.run for one in catalog(store) if one.manifest is not None}
+            saved = {entry.manifest.run for entry in catalog(store) if entry.manifest is not None}
             return (saved | set(read_claims(store))) - {config.run_id}
     return set()
 

@@ -1,4 +1,9 @@
-"""Recognises the checkpoints that earlier starts of the same command have written, by the settings in them."""
+"""Recognises the checkpoints that earlier starts of the same command have written, by the settings in them.
+
+Repeating a command should continue its training, but each start may have another run id. So `store_choice.py` and
+`resume.py` compare the data and settings in a checkpoint's manifest with the command's. Settings that do not change
+what is trained, or that a start derives by itself, are ignored.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from orchestrator.migrations.model_values import left_to_model
 from sharding.architecture import parse_architecture
 
 SECTIONS = ("model", "optimizer", "train", "codec", "averaging")
-"""They decide what is trained. The layout does not, and a scheduler changes it with the number of nodes."""
+"""The sections that decide what is trained. The layout does not: a scheduler changes it with the number of nodes."""
 DERIVED = (
     *MEASURED_SETTINGS,
     *("model.max_positions", "model.trained_tokens", "codec.calibration_steps"),
@@ -34,12 +39,12 @@ SHAPE = ("block", "family", "hidden_size", "num_layers", "num_heads", "num_kv_he
 
 
 def differences(manifest: Manifest, config: RunConfig) -> list[str]:
-    """Return what a checkpoint's run had otherwise, each as `section.key=value` or as "other data"."""
+    """Return how a checkpoint's run differed from this one, each as `section.key=value` or as "other data"."""
     changed = _changed(manifest, config, (*SECTIONS, "layout"))
-    found = [
+    descriptions = [
         "another architecture" if name == "model.architecture" else f"{name}={value}" for name, value in changed.items()
     ]
-    return found if is_same_corpus(manifest, config) else ["other data", *found]
+    return descriptions if is_same_corpus(manifest, config) else ["other data", *descriptions]
 
 
 def is_same_training(manifest: Manifest, config: RunConfig, but: Collection[str] = ()) -> bool:
@@ -53,10 +58,10 @@ def has_same_shape(manifest: Manifest, config: RunConfig) -> bool:
 
 
 def _changed(manifest: Manifest, config: RunConfig, sections: Collection[str]) -> dict[str, object]:
-    """Return the checkpoint's value of each setting that the run has otherwise."""
+    """Return the checkpoint's value of each setting in `sections` that differs from this run's."""
     before = shareable(saved_settings(manifest))
-    now = shareable(as_dict(config))
-    for settings in filter(None, (before, now)):  # a resume may have raised or lowered it, to keep the samples
+    current = shareable(as_dict(config))
+    for settings in filter(None, (before, current)):  # a resume may have raised or lowered it, to keep the samples
         settings["train"]["validation_microbatches"] = validation_of(settings["train"]).validation_choice[0]
     # A resumed run takes over what its first start has chosen for the same command.
     ignored = {*DERIVED, *set(config.checkpoint.unset).intersection(before.get("checkpoint", {}).get("unset", ()))}
@@ -70,14 +75,14 @@ def _changed(manifest: Manifest, config: RunConfig, sections: Collection[str]) -
         f"{section}.{key}": value
         for section in sections
         for key, value in before.get(section, {}).items()
-        if now[section].get(key, value) != value and f"{section}.{key}" not in ignored
+        if current[section].get(key, value) != value and f"{section}.{key}" not in ignored
     }
 
 
-def _has_same_architecture(one: str | None, other: str) -> bool:
-    if not (one and other):
+def _has_same_architecture(saved: str | None, current: str) -> bool:
+    if not (saved and current):
         return False
-    return parse_architecture(one).identity == parse_architecture(other).identity
+    return parse_architecture(saved).identity == parse_architecture(current).identity
 
 
 def own_checkpoint(config: RunConfig) -> Manifest | None:
@@ -85,7 +90,9 @@ def own_checkpoint(config: RunConfig) -> Manifest | None:
     settings = config.checkpoint
     try:
         entries = catalog(Store.open(settings.url))
-        saved = [one.manifest for one in entries if one.state is CheckpointState.GOOD and one.manifest is not None]
+        saved = [
+            entry.manifest for entry in entries if entry.state is CheckpointState.GOOD and entry.manifest is not None
+        ]
         if not saved or not saved_settings(saved[0]) or not is_same_training(saved[0], config):
             return None
         source = None
@@ -97,7 +104,12 @@ def own_checkpoint(config: RunConfig) -> Manifest | None:
 
 
 def _has_begun_so(saved: list[Manifest], source: Manifest | None, config: RunConfig) -> bool:
-    """Whether the checkpoints of a store, the newest first, follow from the start that the settings ask for."""
+    """Return whether a store's checkpoints descend from the start that this command asks for.
+
+    `saved` are the manifests in `checkpoint.url`, newest first. `source` is the checkpoint that the command would
+    resume from, if it still exists. The user may have copied the source's store to `checkpoint.url`, so finding
+    `source` among `saved` does not yet show that this command has run.
+    """
     settings = config.checkpoint
     newest = saved[0]
     if newest == source:  # a fresh copy
@@ -115,7 +127,7 @@ def _has_begun_so(saved: list[Manifest], source: Manifest | None, config: RunCon
                 and settings.resume_timeline in (None, start.get("resume_timeline"))
                 and settings.skip_steps == start.get("skip_steps", 0)
             )
-    # Those of the first start are deleted. The rest is the run's own, unless it is an old copy of the source.
+    # The first start's checkpoints are deleted. The rest is the run's own, unless it is an old copy of the source.
     if source is None or not is_same_training(source, config):
         return True
     is_written_here = _name(saved_settings(newest)["checkpoint"]["url"]) != _name(settings.resume)

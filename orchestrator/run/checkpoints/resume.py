@@ -1,4 +1,13 @@
-"""Chooses the checkpoint that a run resumes from, and the timeline that the run begins with."""
+"""Chooses the checkpoint that a run resumes from, and the timeline that the run begins with.
+
+`starting.py` calls `resolve_checkpoint` before the launch. It turns `checkpoint.resume`, a store, into one exact
+checkpoint, and fills in what the run inherits from it (`carried_over.py`). Each start gets a new timeline, so its
+checkpoints never collide with earlier ones.
+
+An *invited* run has several sites, each with its own command, and its first participants are its *founders*. All sites
+must begin with the same checkpoint and timeline. A later site reads them from the run's *claim*, the file in the store
+that says which run writes there.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +127,7 @@ def resolve_checkpoint(
 def _run_to_rejoin(
     config: RunConfig, report_event: Callable[[RunEvent], None], say: Callable[[str], None]
 ) -> RunClaim | None:
-    """Return the claim of an invited run that can go on, and has begun with another checkpoint.
+    """Return this invited run's claim, if the run can continue and began with another checkpoint than we would choose.
 
     This site has to rejoin it as it began. With a newer checkpoint it would take the store from the other sites, or
     give up the later steps that its own founders have stored.
@@ -156,6 +165,7 @@ def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callab
 
 
 def _steps_to_skip(manifest: Manifest, config: RunConfig) -> int:
+    """Return `checkpoint.skip_steps`, or 0 if an earlier start of this command has skipped them already."""
     return 0 if follows_choice(manifest, config) else config.checkpoint.skip_steps
 
 
@@ -172,11 +182,11 @@ def check_choice(settings: CheckpointConfig) -> None:
     if timeline is not None and commit is None:
         raise ConfigError(f"checkpoint.resume_timeline={timeline} needs checkpoint.resume_commit.")
     folder, _, name = settings.resume.rstrip("/").rpartition("/")
-    if (one := CheckpointId.parse(name)) is not None:
+    if (checkpoint := CheckpointId.parse(name)) is not None:
         raise ConfigError(
             f"checkpoint.resume={settings.resume} is one checkpoint. To resume from it, set "
-            f"checkpoint.resume={folder or '.'} checkpoint.resume_timeline={one.timeline} "
-            f"checkpoint.resume_commit={one.commit}"
+            f"checkpoint.resume={folder or '.'} checkpoint.resume_timeline={checkpoint.timeline} "
+            f"checkpoint.resume_commit={checkpoint.commit}"
         )
 
 
@@ -198,7 +208,9 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     manifest, unusable = chosen_checkpoint(config, skip)
-    if config.train.earlier_rows and has_same_training_samples(manifest, config):  # they may be of a skipped one
+    if config.train.earlier_rows and has_same_training_samples(
+        manifest, config
+    ):  # they may stem from a skipped checkpoint
         config = with_rows_of(manifest, config)
     config = with_earlier_validation(with_trained_length(config, manifest), manifest)
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
@@ -209,16 +221,17 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         _check_not_ended(config, manifest, updates, int(history.values.get(LAST_STEP, config.train.steps)))
     changes = list(changed_settings(manifest, config))
     held_out = held_out_after(manifest, config)
-    if not has_same_training_samples(manifest, config):  # that is the last change
+    if not has_same_training_samples(manifest, config):  # `changes` ends with the change of the data
         _check_named(manifest, config)
         changes[-1] = dataclasses.replace(
             changes[-1], meaning=f"{changes[-1].meaning}; {about_validation(manifest, config, held_out)}"
         )
-    for found in unusable:
-        report_event(CheckpointSkipped(found.id.folder, found.problems[0] if found.problems else found.state.value))
+    for entry in unusable:
+        report_event(CheckpointSkipped(entry.id.folder, entry.problems[0] if entry.problems else entry.state.value))
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit, manifest.run))
-    for change in changes if config.site.trains else ():  # they are about the training
-        report_event(change)
+    if config.site.trains:  # the changes do not concern a run that only serves
+        for change in changes:
+            report_event(change)
     first = after_skips(next_sample(manifest, config), manifest.id.commit, history, settings)
     if (history.values or history.mixes) and config.site.trains:
         mix = {MIX: history.mixes[-1][1]} if history.mixes else {}
@@ -248,7 +261,10 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
 
 
 def _check_named(manifest: Manifest, config: RunConfig) -> None:
-    """Raise ConfigError for other documents that the user has not asked for: the files may only have the same name."""
+    """Raise ConfigError if the data differ from the checkpoint's, although the command has named no new data.
+
+    The files may merely have the same name as before.
+    """
     before = str(manifest.data_position.get("fingerprint"))
     is_same = has_same_documents(before, config.data.fingerprint) or differs_only_by_columns(manifest, config)
     if is_same or not config.checkpoint.keeps_data:
@@ -341,11 +357,8 @@ def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> Check
         unused = max([next_timeline(store), *(other.first_timeline + 1 for other in claims.values())])
     except ValueError as error:
         raise ConfigError(f"checkpoint.url={settings.url}: {error}") from None
-    if (
-        config.site.is_invited
-        and claim is not None
-        and claim.resumed == (settings.resumed.folder if settings.resumed else "")
-    ):
+    resumed_folder = settings.resumed.folder if settings.resumed else ""
+    if config.site.is_invited and claim is not None and claim.resumed == resumed_folder:
         return dataclasses.replace(settings, first_timeline=claim.first_timeline)
     if config.site.is_invited and claim is not None:  # so that sites know that their votes are old
         unused = max(unused, claim.first_timeline + 1)

@@ -1,7 +1,9 @@
-"""What the checkpoint of a resumed run says about its data, while the config is still being resolved.
+"""Reads what a resumed run's checkpoint says about its data, while the config is still being resolved.
 
-The data are read before the checkpoint is chosen for good. So these functions take a first look, and leave a store or
-a checkpoint that cannot be used to `resolve_checkpoint`, which says what is wrong.
+The data are opened before the checkpoint is finally chosen, but how they are tokenized and split depends on that
+checkpoint. So these functions take an early look at it. They ignore an unusable store or checkpoint, which
+`resolve_checkpoint` reports later. A *fingerprint* is the hash that identifies the data, and a *row* is one training
+sequence.
 """
 
 from __future__ import annotations
@@ -35,25 +37,25 @@ from sharding.train_config import TrainConfig
 
 @dataclass(frozen=True)
 class Progress:
-    """Where a run begins."""
+    """How far the training had come before this run began."""
 
     updates: int = 0
     """The number of updates before the run's checkpoint. `train.steps` includes them."""
     samples: int = 0
-    """The number of samples of the run's present data that lie behind it. With new data there are none."""
+    """The number of samples of the run's present data that were used before. With new data there are none."""
 
     def samples_after(self, train: TrainConfig) -> int:
-        """Return how many samples of the present data lie behind the run at its end."""
+        """Return how many samples of the present data the training will have used at its end."""
         return self.samples + max(0, train.steps - self.updates) * train.num_microbatches * train.microbatch_size
 
     def steps_for(self, samples: float, train: TrainConfig) -> int:
-        """Return the fewest `train.steps` after which that number is reached."""
+        """Return the smallest `train.steps` with which the training uses this many samples."""
         batch = train.num_microbatches * train.microbatch_size
         return self.updates + math.ceil(round((samples - self.samples) / batch, 9))
 
 
 def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
-    """Return what the checkpoint of a run has behind it, if the run's data have this fingerprint."""
+    """Return the progress up to the checkpoint, supposing that the run's data have this fingerprint."""
     if not (config.checkpoint.resume and config.site.chooses_start):
         return Progress()
     try:
@@ -62,6 +64,7 @@ def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
     except ValueError, KeyError:  # the store may be new; otherwise, choosing the checkpoint says what is wrong
         return Progress()
     skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
+    # Earlier runs may have had shorter rows. Count the tokens at each length, and convert them to today's rows.
     ends = (0, *config.train.lengthened_at, next_sample(manifest, _with_fingerprint(config, fingerprint)) + skipped)
     tokens = sum(
         length * (end - begin) for length, (begin, end) in zip(config.train.row_lengths, pairwise(ends), strict=True)
@@ -82,7 +85,10 @@ def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
 
 
 def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
-    """Let a run go on without the tokens of side files if it has begun so. Its model has no rows for them."""
+    """Leave out the tokens that a tokenizer's side files add, if the run began without them.
+
+    The model has no embeddings for those tokens.
+    """
     data = config.data
     if not (config.checkpoint.resume and config.site.chooses_start) or data.tokenizer in ("bytes", "bpe"):
         return config
@@ -125,15 +131,15 @@ def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunCo
     may_choose = site.starts_all or holdout is not None
     if not (is_asked and may_choose and site.trains and site.chooses_start):
         return config
-    found = config
+    resumed = config
     with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why
-        found = with_earlier_holdout(config, chosen_checkpoint(config, frozenset())[0], on_build)
-    if site.is_invited and found.data.earlier_holdout:
+        resumed = with_earlier_holdout(config, chosen_checkpoint(config, frozenset())[0], on_build)
+    if site.is_invited and resumed.data.earlier_holdout:
         raise ConfigError(
             "This invitation was written without checkpoint.resume, so with its data.validation the run would begin "
             "its corpus again: run `tessera invite` with checkpoint.resume."
         )
-    return found
+    return resumed
 
 
 def validated_as(config: RunConfig, fingerprint: str) -> RunConfig:
@@ -151,7 +157,10 @@ def _with_fingerprint(config: RunConfig, fingerprint: str) -> RunConfig:
 
 
 def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], None]) -> bool:
-    """Whether these data are the checkpoint's plain text. Conversations were cut for their length. Raises DataError."""
+    """Return whether these data are the checkpoint's plain text, so that longer rows can continue it.
+
+    Conversations do not qualify, since they were cut to the earlier length. Raises DataError.
+    """
     tokens = OpenTokens(data, config.train).open(on_build)
     named = dataclasses.replace(config, data=dataclasses.replace(data, fingerprint=tokens.fingerprint))
     has_text = any(source.every_token_counts for _, source in sources_of(tokens))

@@ -1,4 +1,4 @@
-"""The last lines of a job that `ray job stop` ends before its last checkpoint is complete.
+"""Names the last checkpoint in the log of a job that `ray job stop` ends before that checkpoint is complete.
 
 Ray leaves the driver three seconds, and the participants write on. So a small process stays behind, waits for the
 checkpoint, and names it at the end of the job's log.
@@ -67,6 +67,7 @@ def wait_for_checkpoint(config: RunConfig, last_commit: int, sleep: Callable[[fl
 
 
 def _is_complete(config: RunConfig, last_commit: int) -> bool:
+    """Return whether the store's newest checkpoint is finished, and is of `last_commit` or later."""
     try:
         newest = next(iter(catalog(Store.open(config.checkpoint.url))), None)
     except StoreError:  # the last line says so if it lasts

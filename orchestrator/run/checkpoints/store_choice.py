@@ -1,4 +1,10 @@
-"""Chooses the folder in which a run keeps its model, and continues a stopped training whose command is repeated."""
+"""Chooses the folder in which a run keeps its model, and continues a stopped training whose command is repeated.
+
+`with_store` is called before the checkpoint is chosen. Without `checkpoint.url`, the store is a folder under
+`telemetry.output`, named by a hash of the settings, so the same command finds it again. If the store has an unfinished
+training with the same data and settings, `checkpoint.resume` is set to it. A command that *goes back* to an older
+checkpoint or *skips* samples does so only on its first start (`going_back.py`).
+"""
 
 from __future__ import annotations
 
@@ -53,12 +59,12 @@ def with_store(
         say: called with each sentence for the user.
         begins_anew: without `checkpoint.url`, take a new folder. A test must not depend on earlier ones.
         is_named: whether the user has chosen the run's id. It may then train beside a run with the same settings.
-        has_own_cluster: whether it is a simulation. That may, too, and so may each Slurm job and each task of an array.
+        has_own_cluster: whether it is a simulation. These may train beside it too, as may Slurm jobs and array tasks.
 
     Raises ConfigError if the folder for models cannot be read, if a run on another machine saves to the store, or if
     this training is under way already.
     """
-    # A config from a checkpoint has these of its own launch.
+    # A config that was read from a checkpoint still has that launch's values of these settings, so reset them.
     config = _with(config, copies="", is_own_folder=False, applied_choice=choice_of(config.checkpoint))
     config = with_one_spelling(config)
     if config.site.trains and config.site.chooses_start:
@@ -75,7 +81,7 @@ def with_store(
     models = Path(config.telemetry.output) / MODELS
     try:
         with contextlib.suppress(FileNotFoundError):
-            models.stat()
+            models.stat()  # fail early if the folder exists but cannot be accessed
         if begins_anew:
             return _with(config, url=_unused(models, _folder_name(config)))
         may_repeat = (has_own_cluster or config.ray.address == SLURM) and not submission_id()
@@ -132,9 +138,9 @@ def _with_own_folder(
             in_use[url] = why
         elif _is_unfinished(url, config):
             return _continuing(config, url)
-        elif not (saved := [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]):
+        elif not (saved := [entry for entry in catalog(store) if entry.state is not CheckpointState.UNFINISHED]):
             free = free or url
-        elif all(one.state is not CheckpointState.GOOD for one in saved):
+        elif all(entry.state is not CheckpointState.GOOD for entry in saved):
             say(f"The training in {url} cannot be continued, so this run begins again: {saved[0].problems[0]}")
     for url, why in in_use.items():
         # Each start of a command has another id, so only the folder shows that it would pay for one training twice.
@@ -151,6 +157,7 @@ def _with_own_folder(
 
 
 def _unused(models: Path, name: str) -> str:
+    """Return the first of the folders `name`, `name-2`, `name-3`, ... that does not exist."""
     paths = (models / (name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
     return str(next(path for path in paths if not path.exists()))
 
@@ -163,7 +170,7 @@ def _numbered(models: Path, name: str) -> list[str]:
 
 def _other_trainings(models: Path, config: RunConfig) -> list[str]:
     """Return a line for each of the newest unfinished trainings that this run could continue, but does not."""
-    found = []
+    unfinished = []
     for folder in models.glob("*/"):
         with contextlib.suppress(ValueError, LookupError, TypeError):  # what cannot be read cannot be continued
             manifest, _ = newest_good(store := Store.open(str(folder)))
@@ -171,11 +178,11 @@ def _other_trainings(models: Path, config: RunConfig) -> list[str]:
             if is_last_checkpoint(manifest, steps) or is_same_folder(str(folder), config.checkpoint.resume):
                 continue
             if has_same_shape(manifest, config) and not is_used_here(store):
-                found.append((manifest, str(folder)))
-    found.sort(key=lambda entry: entry[0].created, reverse=True)
-    lines = [_about_other_training(manifest, url, config) for manifest, url in found[:MAX_NAMED]]
-    if len(found) > MAX_NAMED:
-        lines.append(f"{models} has {len(found) - MAX_NAMED} more of them.")
+                unfinished.append((manifest, str(folder)))
+    unfinished.sort(key=lambda entry: entry[0].created, reverse=True)
+    lines = [_about_other_training(manifest, url, config) for manifest, url in unfinished[:MAX_NAMED]]
+    if len(unfinished) > MAX_NAMED:
+        lines.append(f"{models} has {len(unfinished) - MAX_NAMED} more of them.")
     return lines
 
 
@@ -189,7 +196,10 @@ def _about_other_training(manifest: Manifest, url: str, config: RunConfig) -> st
 
 
 def _was_applied(config: RunConfig, say: Callable[[str], None]) -> bool:
-    """Whether this command has written the store's newest checkpoint after going back or skipping. It says so."""
+    """Return whether an earlier start of this command has gone back or skipped already. If so, tell the user.
+
+    It has if it wrote the store's newest good checkpoint afterwards.
+    """
     settings = config.checkpoint
     if not settings.applied_choice or settings.resume != settings.url:
         return False
@@ -207,11 +217,12 @@ def _was_applied(config: RunConfig, say: Callable[[str], None]) -> bool:
 
 
 def _continuing(config: RunConfig, url: str) -> RunConfig:
-    """The first start has gone back and skipped samples already."""
+    """Resume from the newest checkpoint in `url`. Do not go back or skip, since the first start has done that."""
     return _with(config, url=url, resume=url, resume_commit=None, resume_timeline=None, skip_steps=0)
 
 
 def _with(config: RunConfig, **changes: Any) -> RunConfig:
+    """Return the config with these settings of its `checkpoint` section replaced."""
     return dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, **changes))
 
 

@@ -1,4 +1,10 @@
-"""Claims the run's checkpoint store before anything is started: it can be written, and no other training is in it."""
+"""Claims the run's checkpoint store before anything is started, so that two trainings never mix in one store.
+
+A *claim* is a small file in the store that names the run and its driver's process. `claimed_store` checks that the
+store is writable, has room and is free, then writes the claim and renews it until the run ends. A claim from this
+machine is live while its driver or its participants run. A claim from another machine is live until its lease runs out,
+which may take a wait to find out.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +58,7 @@ def claimed_store(
     if not config.checkpoint.url or (config.checkpoint.is_sealed and not config.site.manages):
         yield
         return
-    if config.checkpoint.keepers:  # the folder is this site's own
+    if config.checkpoint.keepers:  # members keep the checkpoints on their own disks, so no store is shared
         if not checkpoint_ids(store := Store.open(config.checkpoint.url)):
             save_tokenizer(store, config)
         yield
@@ -65,12 +71,13 @@ def claimed_store(
         earlier = read_claims(store)
         _check_free(store, config, earlier, say)
         write_claim(store, claim)
+        # Read again after writing: of two runs that start together, at least one sees the other's claim.
         if started_now := read_claims(store).keys() - earlier.keys() - {claim.run}:
             delete_if_allowed(store, claim.path)
             raise _refusal(config, f"run {min(started_now)} starts at this moment with the same folder")
         save_tokenizer(store, config)
         save_held_out(store, config)
-        delete_if_allowed(store, *(one.path for one in earlier.values() if one.run != claim.run))
+        delete_if_allowed(store, *(old_claim.path for old_claim in earlier.values() if old_claim.run != claim.run))
     except StoreError as error:
         raise ConfigError(
             f"checkpoint.url={config.checkpoint.url} cannot hold checkpoints: {error} Choose another folder."
@@ -108,6 +115,7 @@ def claimed_again(config: RunConfig) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _held(store: Store, claim: RunClaim, config: RunConfig, goes_on: Callable[[], bool]) -> Iterator[None]:
+    """Renew the claim during the block. Then delete it, unless the run continues without this driver."""
     try:
         with renewed(store, claim.run, claim.first_timeline):
             yield
@@ -124,8 +132,8 @@ def _claim(config: RunConfig) -> RunClaim:
 
 
 def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> None:
-    """Raise StoreError if not even one checkpoint fits on the disk. Say if it cannot keep all later."""
-    needed = 4 * checkpoint_values(config, whole_stage(config.model))
+    """Raise StoreError if not even one checkpoint fits on the disk. Warn if fewer fit than the run should keep."""
+    needed = 4 * checkpoint_values(config, whole_stage(config.model))  # 4 bytes per value
     free = store.free_bytes()
     if free is not None and free < needed:
         raise StoreError(f"a checkpoint takes {size(needed)}, but its disk has only {size(free)} left.")
@@ -146,18 +154,23 @@ def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], sa
     if invited and claims[config.run_id].resumed and not config.checkpoint.resume:  # it would begin at step 0
         continue_it = f"To rejoin or continue it, set checkpoint.resume={config.checkpoint.url}"
         raise _refusal(config, f"run {config.run_id} has resumed from a checkpoint. {continue_it}")
-    found = [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]
-    if found and not invited and not _continues(store, config.checkpoint):
+    checkpoints = [entry for entry in catalog(store) if entry.state is not CheckpointState.UNFINISHED]
+    if checkpoints and not invited and not _continues(store, config.checkpoint):
         continue_it = f"To continue that run, set checkpoint.resume={config.checkpoint.url}"
-        raise _refusal(config, f"{_described(found[0])}. {continue_it}")
+        raise _refusal(config, f"{_described(checkpoints[0])}. {continue_it}")
 
 
 def why_in_use(
     store: Store, config: RunConfig, say: Callable[[str], None], claims: Iterable[RunClaim] | None = None
 ) -> str:
-    """Return which run is under way and saves to a store; empty if none of these claims, or of all, lives."""
-    for claim in read_claims(store).values() if claims is None else claims:
-        if claim.process_table == process_table():
+    """Return a phrase that names the live run which saves to a store; empty if there is none.
+
+    Only `claims` are considered if they are given, and otherwise all claims in the store.
+    """
+    if claims is None:
+        claims = read_claims(store).values()
+    for claim in claims:
+        if claim.process_table == process_table():  # the same container and boot, so process ids can be compared
             # A process that seems younger than the claim may be its writer, if the clock was set since.
             is_in_doubt = claim.process not in (0, os.getpid()) and is_running(claim.process)
             is_in_doubt |= claim.process != os.getpid() and may_live_elsewhere(claim.run)
@@ -201,13 +214,14 @@ def _driver_lives(claim: RunClaim) -> bool:
     if claim.process == os.getpid() or not is_running(claim.process):
         return False
     with contextlib.suppress(psutil.Error):
+        # A process that began after the claim was written has only reused the id. `started` is rounded down.
         return psutil.Process(claim.process).create_time() <= claim.started + 1
     return False
 
 
-def _described(one: CatalogEntry) -> str:
-    run = f" of run {one.manifest.run}" if one.manifest is not None else ""
-    return f"it has checkpoints{run}, the newest of commit {one.id.commit}"
+def _described(entry: CatalogEntry) -> str:
+    run = f" of run {entry.manifest.run}" if entry.manifest is not None else ""
+    return f"it has checkpoints{run}, the newest of commit {entry.id.commit}"
 
 
 def _refusal(config: RunConfig, why: str) -> ConfigError:
@@ -225,6 +239,7 @@ def _continues(store: Store, settings: CheckpointConfig) -> bool:
 
 
 def _manifest(store: Store, settings: CheckpointConfig) -> Manifest | None:
+    """Return the store's manifest of the checkpoint to resume from; None if it is missing or damaged."""
     assert settings.resumed is not None
     try:
         return load_manifest(store, settings.resumed)

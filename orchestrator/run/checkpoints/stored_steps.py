@@ -1,4 +1,9 @@
-"""What the founders of an invited run have on their disks after all of them have failed or gone away."""
+"""Finds out how far a stopped run of several sites had come, from the votes and snapshots on this site's disk.
+
+The *founders*, the run's first participants, may have committed steps after the last checkpoint. When all of them have
+ended, `resume.py` calls `stored_steps` to decide whether the run can continue from their snapshots, or has to give up
+those steps. A founder has *gone away* if a signal ended it and the run was meant to continue.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +25,12 @@ class StoredSteps:
     commit: int = 0
     """The newest commit that a founder has voted for; 0 if none has, or if the run has finished."""
     is_whole: bool = False
-    """Whether this site has the votes of all founders, and every stage of that commit. Or it has gone away with its own
-    newest commit, so that the other sites have kept theirs."""
+    """Whether the run can continue from `commit`. Either this site has all founders' votes and every stage of that
+    commit, or it went away with its own newest commit saved, so that the other sites have kept theirs."""
 
 
 def stored_steps(config: RunConfig, claim: RunClaim) -> StoredSteps:
-    """Return what this site has of the start that has written a claim."""
+    """Read the votes and snapshots that this site's founders have stored since the start that wrote `claim`."""
     site = config.site
     decisions = []
     stored: set[tuple[int, int]] = set()  # stages and their commits

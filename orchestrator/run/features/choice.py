@@ -1,4 +1,8 @@
-"""Which features a driver has, and the adapters of those that need only one or two hooks."""
+"""Chooses the features of a driver, and defines the small ones.
+
+A *feature* is a job that the driver does beside launching and watching, through the hooks of `feature.py`. The driver
+calls `features_of` once, before it connects to Ray.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class StaysInFolder(Feature):
     """Follows the working folder of a job when Ray unpacks it again."""
 
     def status(self, status: MeshStatus) -> None:
-        """Any node that starts a participant may have replaced it."""
+        """Return to the working folder, which any node that starts a participant may have replaced."""
         restore_working_folder()
 
     def ended(self) -> None:
@@ -66,10 +70,10 @@ class StaysInFolder(Feature):
 
 
 class LayoutSummary(Feature):
-    """Confirms how the run is split."""
+    """Prints how the model is split into stages and replicas."""
 
     def opened(self) -> contextlib.AbstractContextManager[object]:
-        """Print that before Ray is asked for anything."""
+        """Print the layout before Ray is asked for anything."""
         for line in layout_lines(self.context.config):
             self.context.notify(line)
         return super().opened()
@@ -79,11 +83,11 @@ class VoterRemoval(Feature):
     """Removes lost voters, if a setting allows that."""
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
-        """Start the clock of the lost voters."""
+        """Start to measure for how long voters have been lost."""
         self._remove_lost = removal_by_setting(config, self.context.actors, self.context.telemetry.report)
 
     def status(self, status: MeshStatus) -> None:
-        """Remove those that are due."""
+        """Remove the voters that have been lost for longer than the setting allows."""
         self._remove_lost(status)
 
 
@@ -101,7 +105,7 @@ class KeptChanges(Feature):
             self._keeper = ChangeKeeper(config, owner, context.notify, is_chosen=is_named, founders=genesis.signature)
 
     def status(self, status: MeshStatus) -> None:
-        """Keep new changes, and repeat a lost one."""
+        """Record new changes, and order a lost one again."""
         order = None if self._keeper is None else self._keeper.look(status)
         if order is not None:
             for actor in self.context.actors():

@@ -1,4 +1,4 @@
-"""How an extension takes part in a run: its checks, its features, and what its sites do differently.
+"""Defines how an extension takes part in a run: `RunExtension` adds checks and features, `SiteKind` alters the driver.
 
 Every run imports each extension's `driver_hooks.py`, and does so before Ray has its token. So neither this module nor
 those import Ray, and they import a feature only once the config asks for it.
@@ -39,7 +39,10 @@ EXTENSION_SETTINGS = (
 
 
 class SiteKind:
-    """The answers for an ordinary site, which has started a run or was invited to one."""
+    """Answers the driver's questions about how a site behaves. An extension subclasses it for its own sites.
+
+    The defaults are those of an ordinary site, which has started a run or was invited to one.
+    """
 
     needs_warnings = True
     """Whether the user should see what was found about the model and the data."""
@@ -50,7 +53,7 @@ class SiteKind:
     is_patient = False
     """Whether it waits without a limit for participants that do not answer."""
     rests = False
-    """Whether it polls less often while nothing happens. A lab's door and page need a fresh status."""
+    """Whether it polls less often while nothing happens. A lab's admission server and page need a fresh status."""
     leaves_on_request = True
     """Whether its participants leave in order when a program asks the driver to stop."""
     stopped_by_others = "the run has ended for this machine"
@@ -111,7 +114,7 @@ RUN_EXTENSIONS: Hook[RunExtension] = Hook("orchestrator", "driver_hooks", "EXTEN
 _PARTICIPANT_SETTINGS: Hook[tuple[str, ...]] = Hook("actors", "site_hooks", "SETTINGS")
 """Those of `EXTENSION_SETTINGS` that an extension carries out which has no folder in `orchestrator/`."""
 _LOCAL_ROUNDS: Hook[type] = Hook("actors.steps", "round_hooks", "LocalRounds")
-"""What each participant of a run with local steps is going to ask for."""
+"""The hook that participants need for local steps. The driver checks it first, to fail before the launch."""
 
 
 def check_extensions(config: RunConfig) -> None:
@@ -122,7 +125,7 @@ def check_extensions(config: RunConfig) -> None:
         if name not in carried_out and attrgetter(name)(config):
             raise MissingExtensionError.needed_by(name)
     if config.averaging.bits < EXACT_BITS:
-        rounding_to(config.averaging.bits)
+        rounding_to(config.averaging.bits)  # called only because it raises without its extension
     if config.averaging.has_local_steps:
         _LOCAL_ROUNDS.require("averaging.interval above 1")
 

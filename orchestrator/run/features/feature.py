@@ -1,4 +1,8 @@
-"""The hooks through which a feature takes part in a driver's life."""
+"""Defines `Feature`, the base class of the jobs that a driver does beside launching and watching participants.
+
+Examples are fetching profiler traces and mirroring checkpoints. A feature overrides the hooks that it needs, and the
+driver calls each hook on all features, so it need not know any of them. `choice.py` makes a run's features.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class DriverContext:
 
 
 class Feature:
-    """Something that lives in a driver. The hooks stand in the order in which the driver's main thread calls them.
+    """One side job of a driver. The hooks are listed in the order in which the driver's main thread calls them.
 
     A feature keeps whatever has to last in files, because a replaced driver makes it anew while the run goes on.
     """
@@ -64,49 +68,49 @@ class Feature:
         return contextlib.nullcontext()
 
     def connected(self) -> None:
-        """Ray is connected, and the report files are open."""
+        """Called when Ray is connected and the report files are open."""
 
     def prepared(self, config: RunConfig) -> None:
-        """The config has this site's part of the cluster. This is called once, unlike the next two hooks."""
+        """Called once the config has this site's part of the cluster. The next two hooks are called for each launch."""
 
     def before_launch(self, config: RunConfig) -> RunConfig:
         """Return the config with which participants are launched. Those of an earlier launch have ended."""
         return config
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
-        """The participants run with this config. After a damaged checkpoint, this is called again with another one."""
+        """Called when the participants run with this config, and again after a restart from an older checkpoint."""
 
     def commit(self, record: CommitRecord) -> None:
-        """Take a committed step."""
+        """Called with each committed step."""
 
     def status(self, status: MeshStatus) -> None:
-        """Take the state of the run, about once a second."""
+        """Called with the state of the run, about once a second."""
 
     def stopping(self) -> None:
-        """The driver begins to stop the run, and may be killed before it has ended."""
+        """Called when the driver begins to stop the run. The driver may be killed before the run has stopped."""
 
     def cut_short(self) -> None:
-        """The driver has to end while its participants still stop. The report is about to be closed."""
+        """Called before the report is closed, if the driver has to end while its participants are still stopping."""
 
     def is_saving(self) -> bool:
         """Return whether a stop has to wait on, although the participants have stopped. It may take a moment."""
         return False
 
     def outcome_of_stop(self) -> str:
-        """The run has stopped. If this feature has asked for that, return `finished` or raise RunFailedError."""
+        """Called after a stop. If this feature has asked for it, return `finished` or raise RunFailedError."""
         return ""
 
     def finish(self) -> None:
-        """The run has trained its last step."""
+        """Called when the run has trained its last step."""
 
     def detach(self, *, run_continues: bool) -> None:
-        """The driver is about to end without any cleanup, and calls no further hook."""
+        """Called just before the driver exits without any cleanup. No further hook follows."""
 
     def close(self) -> None:
-        """The driver is about to end its participants. This is also called if an earlier hook has failed."""
+        """Called before the driver ends its participants, even if an earlier hook has failed."""
 
     def released(self) -> None:
-        """The driver has ended its participants, and Ray is still connected."""
+        """Called after the driver has ended its participants, while Ray is still connected."""
 
     def ended(self) -> None:
-        """The participants have ended, and the report is about to be closed."""
+        """Called after the participants have ended, just before the report is closed."""

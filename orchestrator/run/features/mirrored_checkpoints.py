@@ -1,4 +1,9 @@
-"""Sees to it that a run on a Ray cluster keeps its checkpoints in the driver's folder, which its nodes may lack."""
+"""Gets a Ray cluster's checkpoints into the driver's folder, `checkpoint.url`, which the other nodes may not see.
+
+Participants then write *copies* to their nodes' own disks. The *mirror*, an actor on the driver's node (`run/mirror/`),
+fetches them into the driver's folder. `MirroredCheckpoints` manages one mirror for each *launch*, that is, each start
+of all participants. `CommonStore` guards the runs that cannot use a mirror.
+"""
 
 from __future__ import annotations
 
@@ -41,15 +46,17 @@ class MirroredCheckpoints(Feature):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._config: RunConfig | None = None
-        """That of the launch under way."""
+        """The config of the launch under way."""
         self._mirror: Any = None
         self._catching_up: Any = None
+        """The pending call that makes the mirror fetch the last checkpoint of a stop."""
         self._released = threading.Event()
         self._problem = ""
         self._told = ""
+        """The mirror's problem at the previous status, so that the user hears of each problem only once."""
 
     def connected(self) -> None:
-        """Show the mirror that this driver lives, also while it waits for nodes."""
+        """Start a thread that polls the mirror, to show it that this driver lives, even while waiting for nodes."""
         threading.Thread(target=self._watch_mirror, name="watch-mirror", daemon=True).start()
 
     def _watch_mirror(self) -> None:
@@ -60,7 +67,7 @@ class MirroredCheckpoints(Feature):
                         self._problem = progress.problem
 
     def before_launch(self, config: RunConfig) -> RunConfig:
-        """Name the copies of this launch. An earlier one may have left files of the same checkpoints on a node."""
+        """Start a mirror, with a new name for the copies: an earlier launch may have left the same files on a node."""
         if self._config is not None:
             collect_own(self._config, self.context.notify)
         rules = config.checkpoint
@@ -104,25 +111,25 @@ class MirroredCheckpoints(Feature):
         self._told = problem
 
     def is_saving(self) -> bool:
-        """The last checkpoint of a stop is saved once it is in the driver's folder."""
+        """Return whether the last checkpoint of a stop has yet to reach the driver's folder."""
         if self._mirror is None:
             return False
         self._catching_up = self._catching_up or self._mirror.catch_up.remote()
         return not ray.wait([self._catching_up], timeout=0.25)[0]
 
     def finish(self) -> None:
-        """Fetch the model while its keepers still hold their nodes."""
+        """Wait until the mirror has fetched the final checkpoint, while the participants still hold their nodes."""
         if self._config is not None:
             wait_for_mirror(self._config.checkpoint, self.context.notify)
 
     def detach(self, *, run_continues: bool) -> None:
-        """Leave the rest to the mirror."""
+        """Stop polling, and tell the mirror to finish without this driver."""
         self._released.set()
         if self._mirror is not None:
             answers_in_time([self._mirror.forget_driver.remote()], 0.1)
 
     def close(self) -> None:
-        """Do the same after a failure, or a stop by another command, which waits for the same copy."""
+        """Wait for the mirror also after a failure, or a stop by another command, which waits for the same copy."""
         if not (INTERRUPTED.is_set() or is_cluster_gone()):
             self.finish()
 
@@ -160,10 +167,12 @@ class CommonStore(Feature):
             return
         participants = self.context.participants
         with tempfile.NamedTemporaryFile(dir=folder, prefix=".shared-") as mark:
-            calls = [ParticipantDisk(one.actor).submit(os.path.exists, mark.name) for one in participants]
+            calls = [
+                ParticipantDisk(participant.actor).submit(os.path.exists, mark.name) for participant in participants
+            ]
             sees = results(dict(enumerate(calls)))
         stages = {participants[number].spec.stage.index for number in sees}
-        saving = {participants[number].spec.stage.index for number, found in sees.items() if found}
+        saving = {participants[number].spec.stage.index for number, is_visible in sees.items() if is_visible}
         if stages - saving:
             raise CannotStartError(
                 f"The nodes of stage {min(stages - saving)} do not share {folder}, so this run would not keep its "

@@ -42,7 +42,7 @@ class ProfilerTraces(Feature):
         """The names of the traces that this driver has fetched."""
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
-        """Name the steps that will not come. A driver that attaches fetches what was recorded without one."""
+        """Warn of chosen steps outside this run. A replacing driver also fetches the traces recorded before it."""
         first = config.checkpoint.first_commit + 1
         if never := sorted(step for step in self._wanted if not first <= step <= config.total_steps):
             self.context.telemetry.report(StepsNotProfiled(tuple(never), first, config.total_steps))
@@ -55,11 +55,12 @@ class ProfilerTraces(Feature):
         step = record.step + 1
         if step in self._wanted and record.tokens:
             self._wanted.remove(step)
-            workers = [one for one in self.context.participants if record.counted.get(one.spec.name)]
+            participants = self.context.participants
+            workers = [participant for participant in participants if record.counted.get(participant.spec.name)]
             self._fetches.append(self._thread.submit(self._fetch_step, step, workers))
 
     def status(self, status: MeshStatus) -> None:
-        """Tell of the traces that have arrived."""
+        """Report the fetches that have completed."""
         self._report()
 
     def finish(self) -> None:
@@ -67,7 +68,7 @@ class ProfilerTraces(Feature):
         wait(self._fetches, WRITTEN_S + ANSWER_S)
 
     def close(self) -> None:
-        """Give up what has not arrived."""
+        """Cancel the unfinished fetches, and print where the traces are."""
         self._is_closed.set()
         wait(self._fetches, POLL_S)
         self._thread.shutdown(wait=False, cancel_futures=True)
@@ -82,12 +83,13 @@ class ProfilerTraces(Feature):
                 self.context.telemetry.report(fetch.result())
 
     def _fetch_step(self, step: int, workers: list[LaunchedParticipant]) -> RunEvent:
-        """Fetch until each rank of those who have worked on the step has delivered."""
+        """Poll until every rank of the step's `workers` has delivered its trace. Return the event to report."""
         deadline = time.monotonic() + WRITTEN_S
-        ranks = {one.spec.name: one.spec.local.world_size for one in workers}
+        ranks = {worker.spec.name: worker.spec.local.world_size for worker in workers}
         delivered = dict.fromkeys(ranks, 0)
         problems: dict[str, str] = {}
-        others = [one for one in self.context.participants if one.spec.name not in ranks]  # they have only updated
+        # The others computed no microbatch of this step, and only applied the update.
+        others = [participant for participant in self.context.participants if participant.spec.name not in ranks]
         while True:
             for participant in (*workers, *others):
                 name = participant.spec.name
@@ -119,5 +121,5 @@ class ProfilerTraces(Feature):
                     file.write(chunk)
             unfinished.replace(path)
             self._stored.add(path.name)
-            with contextlib.suppress(ray.exceptions.RayError):  # it is here
+            with contextlib.suppress(ray.exceptions.RayError):  # the trace is saved, so a failed deletion does no harm
                 ray.get(actor.delete_trace.remote(name), timeout=ANSWER_S)
