@@ -9,6 +9,7 @@ from pathlib import Path
 
 from actors.club.agreed_file import Agreed, requested_commits
 from actors.club.decision_archive import DecisionArchive
+from actors.club.traits import MEMBERS_RETURN
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import AwaitedStatus, MeshStatus
 from actors.participant.checkpoints import RunCheckpoints
@@ -108,7 +109,7 @@ class ClubMember(ParticipantExtension):
 
     def describe(self, status: MeshStatus) -> MeshStatus:
         """Say that it is normal for members to be away, and spare them the protocol's terms."""
-        return replace(status, awaited=self._awaited(), members_return=True, shows_details=False)
+        return replace(status, awaited=self._awaited(), traits=(*status.traits, MEMBERS_RETURN), shows_details=False)
 
     def _awaited(self) -> AwaitedStatus | None:
         """Return the labs for which the leader of a paused run waits."""

@@ -278,8 +278,8 @@ class MeshStatus:
     """Names of replicas that have computed different results, where no third one could decide."""
     authority: str = ""
     """`authority_id` of the run's owner; empty if the participant does not say."""
-    members_return: bool = False
-    """Whether members switch off and come back. A club sets and reads it, and `tessera status --json` shows it."""
+    traits: tuple[str, ...] = ()
+    """Words by which an extension in the participant describes the run to its own code in a driver or a command."""
     shows_details: bool = True
     """Whether `tessera status` shows commits, views and votes without `--verbose`."""
     stages: int = 0

@@ -86,8 +86,7 @@ from orchestrator.run.participants.launcher import (
     launch,
     own_devices,
 )
-from orchestrator.run.participants.other_sites import first_participants
-from orchestrator.run.participants.renewals import PeriodicRenewal
+from orchestrator.run.participants.other_sites import first_participants, ticket_renewal
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     ReportOpener,
@@ -412,7 +411,7 @@ class Driver:
             faults=faults,
             churn=churn,
             check_commit=on_commit,
-            renew=PeriodicRenewal(config),
+            renew=ticket_renewal(config),
             is_told_to_leave=(site.folder / LEAVE).exists if site.returns else lambda: False,
             save_grace_s=last_checkpoint_limit_s(config),
             on_status=on_status,

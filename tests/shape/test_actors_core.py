@@ -15,8 +15,6 @@ TRANSLATORS = {"actors.interface.spec": {"serve.only"}, "orchestrator.config.run
 """These two say in the core's own word what a setting means: `trains`."""
 MODES = re.compile("members_return|has_holders|is_holder|is_contributor")
 """The questions about a run's members that only an extension may ask."""
-PUBLISHED = {"actors.interface.status": ["members_return: bool = False"]}
-"""A field of `tessera status --json`, which the core declares, and only a club sets and reads."""
 
 
 def core(*packages: str) -> list[str]:
@@ -62,7 +60,7 @@ def test_the_core_of_the_driver_reads_no_switch_of_an_extension():
 def test_the_core_never_asks_whether_members_return_or_who_is_a_holder_or_a_contributor():
     names = core("actors", "checkpoint", "orchestrator", "sharding", "tessera")
     lines = {name: [line.strip() for line in load()[name].text.splitlines() if MODES.search(line)] for name in names}
-    assert {name: found for name, found in lines.items() if found} == PUBLISHED
+    assert {name: found for name, found in lines.items() if found} == {}
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import yaml
 from rich.console import Console
 
+from actors.club.traits import MEMBERS_RETURN
 from actors.participant.storage.state_dir import has_joined, joined_folders
 from orchestrator.artifacts.saved.kept_stores import store_named
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 def status_lines(run_id: str, status: MeshStatus) -> Iterable[str]:
     """Return the lines about the cuts of a club of labs; nothing for another run."""
-    if not status.members_return:
+    if MEMBERS_RETURN not in status.traits:
         return ()
     from orchestrator.club.switching import status as cuts
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 from actors.interface.listen_address import ListenAddress
 from actors.interface.spec import ParticipantSpec
@@ -56,7 +56,11 @@ class Tickets(Protocol):
         """Return what the site knows of the beginning of its run; see `genesis_of`."""
 
 
+Renewal = Callable[[Any], None]
+"""Extends the tickets that are due. The driver calls it often, with a MeshActor that answers."""
+
 _TICKETS: Hook[Callable[[RunConfig], Tickets]] = Hook("orchestrator", "site_tickets", "SiteTickets")
+_RENEWAL: Hook[Callable[[RunConfig], Renewal]] = Hook("orchestrator", "renewals", "PeriodicRenewal")
 
 
 def tickets_of(config: RunConfig) -> Tickets:
@@ -72,3 +76,12 @@ def first_participants(config: RunConfig) -> list[str]:
         with contextlib.suppress(ConfigError):
             return [member.name for member in tickets_of(config).roster().members]
     return []
+
+
+def ticket_renewal(config: RunConfig) -> Renewal:
+    """Return the renewal for any site, since an owner may print tickets at any time. Without them it does nothing."""
+    return _RENEWAL.one_or(_without_renewal)(config)
+
+
+def _without_renewal(config: RunConfig) -> Renewal:
+    return lambda actor: None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -23,7 +24,12 @@ from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, status_bottleneck, time_shares
 from orchestrator.telemetry.terminal.mesh_map import by_stage, first_names, layer_bar, layer_count, vacancy_lines
+from sharding.extensions import Hook
 from sharding.plan.partition import is_within
+
+_STATUS_KEYS: Hook[Callable[[MeshStatus], Mapping[str, object]]] = Hook(
+    "orchestrator", "telemetry_hooks", "status_keys"
+)
 
 LINK_COLOURS = {"direct": "green", "punched": "green", "relayed": "yellow", "degraded": "yellow", "dialing": "yellow"}
 """Red in other states."""
@@ -127,6 +133,9 @@ def _without_usual_refusals(status: MeshStatus) -> MeshStatus:
 def status_json(status: MeshStatus) -> dict[str, Any]:
     """Return the status as plain values for `--json`."""
     clean: dict[str, Any] = plain(asdict(status))
+    del clean["traits"]  # each extension publishes its own under their documented keys
+    for status_keys in _STATUS_KEYS.all():
+        clean |= status_keys(status)
     return clean | {"waiting": waiting_for(status)}
 
 

@@ -58,7 +58,7 @@ def renew(run_id: str, address: str, owner: str, console: Console) -> int:
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
-        from orchestrator.run.participants.renewals import credentials_of, send_renewals
+        from orchestrator.tickets.renewals import credentials_of, send_renewals
 
         status = connection.status()
         key = load_owner(connection.run_id, owner, "renew tickets", status)

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from actors.club.decision_archive import RECORDS
+from actors.club.traits import MEMBERS_RETURN
 from actors.interface.status import AwaitedStatus, RunPhase
 from checkpoint import mailbox
 from orchestrator.club import job_end
@@ -53,7 +54,7 @@ class Job:
             replace(
                 mesh_status([], step, 60),
                 phase=RunPhase.TRAINING,
-                members_return=True,
+                traits=(MEMBERS_RETURN,),
                 shows_details=False,
                 paused="",
                 **figures,

@@ -498,7 +498,7 @@ def drive(scene: Scene, monkeypatch: pytest.MonkeyPatch, name: str, **mesh: bool
     config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, **own, **mesh))
     monitor = mock.Mock(side_effect=scene._monitor)
     monkeypatch.setattr(driver, "RunMonitor", monitor)
-    monkeypatch.setattr(driver, "PeriodicRenewal", mock.Mock())
+    monkeypatch.setattr(driver, "ticket_renewal", mock.Mock())
     code = driver.Driver(config, scene.folder / "x", "tessera join", scene.console).run(config, [], None)
     return code, monitor.call_args.kwargs
 

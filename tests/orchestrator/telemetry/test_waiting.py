@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.club.traits import MEMBERS_RETURN
 from actors.interface.status import AwaitedStatus, RunPhase, VoteStatus
 from actors.run_events.checkpoints import TrusteesAwaited
 from actors.run_events.leadership import StepPaused
@@ -25,7 +26,7 @@ from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.line_progress import LineProgress
 from orchestrator.telemetry.terminal.live_progress import LiveProgress
-from orchestrator.telemetry.terminal.status_view import render_status
+from orchestrator.telemetry.terminal.status_view import render_status, status_json
 from orchestrator.telemetry.terminal.wait import CALM_WAIT
 from tests.orchestrator.telemetry import runs
 from tests.orchestrator.telemetry.test_incidents import back, dead, told
@@ -40,7 +41,13 @@ def club(number, stages, *away, **changes):
     status = runs.status([one for one in members if one.name not in away], 3, 100)
     gone = {one.name: one.stage for one in members if one.name in away}
     status = replace(
-        status, members_return=True, shows_details=False, stages=stages, away=gone, votes=votes, quorum=number // 2 + 1
+        status,
+        traits=(MEMBERS_RETURN,),
+        shows_details=False,
+        stages=stages,
+        away=gone,
+        votes=votes,
+        quorum=number // 2 + 1,
     )
     return replace(status, committed_view=2, **changes)
 
@@ -142,7 +149,7 @@ def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, sec
     clock = runs.Clock()
     console = PlainConsole(file=io.StringIO(), width=160)
     live = LiveProgress(console, clock=clock)
-    status = club(2, 2, "ben", members_return=hosted)
+    status = club(2, 2, "ben", traits=(MEMBERS_RETURN,) if hosted else ())
     live.status(status)
     clock.now += seconds
     live.status(status)
@@ -159,7 +166,7 @@ def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, sec
     clock = runs.Clock()
     console = PlainConsole(file=io.StringIO(), width=160)
     progress = display(console, clock=clock)
-    status = club(2, 2, "ben", phase="starting", members_return=hosted)
+    status = club(2, 2, "ben", phase="starting", traits=(MEMBERS_RETURN,) if hosted else ())
     clock.now += seconds
     progress.status(status)
     progress.phase(awaited(status, []))
@@ -168,7 +175,7 @@ def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, sec
 
 
 def test_a_guest_without_a_stage_and_an_empty_stage_are_shown():
-    status, console = club(1, 2, members_return=False, phase="starting", without_stage=("[gus]",)), watched()[3]
+    status, console = club(1, 2, traits=(), phase="starting", without_stage=("[gus]",)), watched()[3]
     assert awaited(status, []) == "waiting for a machine for stage 1"
     assert "ready" not in awaited(replace(status, stages=1), [])
     console.print(render_status(status))
@@ -257,3 +264,10 @@ def test_a_members_status_has_the_fewest_people_and_no_word_of_the_protocol():
     console.print(render_status(club(3, 3, fewest_people=3, view="ab"), is_plain=True))
     shown = console.file.getvalue()
     assert "together have held every layer: 3" in shown and "incarnation" not in shown
+
+
+def test_the_json_of_every_run_says_whether_members_return():
+    of_club = status_json(club(2, 2))
+    of_cluster = status_json(club(2, 2, traits=()))
+    assert of_club["members_return"] is True and of_cluster["members_return"] is False
+    assert "traits" not in of_club

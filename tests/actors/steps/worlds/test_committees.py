@@ -157,7 +157,7 @@ def test_the_owner_removes_the_whole_committee_by_the_status_and_all_decisions_v
     world.run(30.0)
     lists = {name: vote_statuses(witness.core, voting=name == "votes") for name in ("votes", "non_voters")}
     status = SimpleNamespace(**lists, paused=witness.core.why_paused, committed_view=witness.core.context.view.number)
-    status.members_return = False
+    status.traits = ()
     status.standstill = None
     status.liars = status.tolerated_liars = 0
     assert [line.plain.split(":")[0] for line in vote_lines(status)] == ["PAUSED", "3 of 14 members decide", "view 1"]

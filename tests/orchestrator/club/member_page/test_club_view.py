@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from actors.club.traits import MEMBERS_RETURN
 from actors.interface.status import RunPhase
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.club.duties import Duties
@@ -35,7 +36,7 @@ def status(phase, **states):
     ]
     away = {one.name: one.stage for one in named if one.name in states}
     return replace(
-        runs.status(named, 40, 40), phase=phase, stages=3, away=away, members_return=True, shows_details=False
+        runs.status(named, 40, 40), phase=phase, stages=3, away=away, traits=(MEMBERS_RETURN,), shows_details=False
     )
 
 
