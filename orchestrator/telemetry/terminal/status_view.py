@@ -1,4 +1,8 @@
-"""What `tessera status` prints."""
+"""What `tessera status` prints.
+
+The command fetches a `MeshStatus` from one participant, the *observer*, so links, events and the gossip view are that
+participant's. `render_status` puts the sections in order, and each other function builds one of them.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ HANDSHAKE = "tls-handshake"
 def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableType:
     """Return what `tessera status` prints: the run, its participants, and the links and events of the observer.
 
-    is_plain: it is for a member of a club, and ends before the figures of the protocol.
+    is_plain: stop before the figures of the protocol, as for a member of a club.
     """
     absences = absences_in(status)
     parts: list[RenderableType] = [_headline(status, is_plain=is_plain)]
@@ -118,11 +122,16 @@ def _copies(status: MeshStatus) -> list[Text]:
     fewest = min(status.copies)
     counts = ", ".join(f"stage {stage}: {copies}" for stage, copies in enumerate(status.copies))
     line = f"copies of checkpoint {status.copies_commit} within reach: {counts}"
-    return [Text(line, "dim" if fewest > 1 else "yellow" if fewest else "bold red")]
+    if fewest > 1:
+        return [Text(line, "dim")]
+    return [Text(line, "yellow" if fewest else "bold red")]
 
 
 def _without_usual_refusals(status: MeshStatus) -> MeshStatus:
-    """A peer may give up a handshake, as when two dial each other at once. More than one each is worth showing."""
+    """Leave out failed TLS handshakes, unless there are at least as many as participants.
+
+    A few are normal: a peer may give up a handshake, as when two dial each other at once.
+    """
     if status.refused.get(HANDSHAKE, 0) >= len(status.participants):
         return status
     refused = {reason: number for reason, number in status.refused.items() if reason != HANDSHAKE}
@@ -204,7 +213,8 @@ def vote_lines(status: MeshStatus) -> list[Text]:
     is_told = status.standstill is not None and status.standstill.detail == status.paused
     lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused and not is_told else []
     absences = absences_in(status)
-    if needed := absences.expected_wait(status) if status.paused else waiting_for(status):
+    needed = absences.expected_wait(status) if status.paused else waiting_for(status)
+    if needed:
         lines = [Text(shorten(needed, 500), "cyan")]
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)
@@ -245,12 +255,12 @@ def view_lines(status: MeshStatus) -> list[Text]:
 def _suspensions(status: MeshStatus, limit: int = 6) -> list[Text]:
     """Return a line for each suspended machine that is present, the observer's own first."""
     present = {machine.name for machine in status.contributors}
-    found = [
+    suspensions = [
         suspension for name, suspension in suspensions_in(status.latest if present else None).items() if name in present
     ]
-    found.sort(key=lambda suspension: suspension.name != status.observer)
-    lines = [Text(f"{shorten(suspension.name, 40)} {suspension.text}.", "yellow") for suspension in found[:limit]]
-    if rest := [suspension.name for suspension in found[limit:]]:
+    suspensions.sort(key=lambda suspension: suspension.name != status.observer)
+    lines = [Text(f"{shorten(suspension.name, 40)} {suspension.text}.", "yellow") for suspension in suspensions[:limit]]
+    if rest := [suspension.name for suspension in suspensions[limit:]]:
         lines.append(Text(f"also suspended: {first_names(rest)}", "yellow"))
     return lines
 
