@@ -1,4 +1,8 @@
-"""The settings that follow from an adapter which a run continues."""
+"""Reads the settings of an existing LoRA adapter that a run continues to train.
+
+An adapter's files fix its rank, scale and target matrices, and name its base model. `loading.load` merges these into
+the settings that the user has *given*, and warns of each given value that the adapter has replaced.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +37,20 @@ def with_adapter(config: RunConfig, given: Given) -> Given:
         return given
     try:
         adapter = Adapter(os.path.abspath(os.path.expanduser(source)) if is_folder(source) else source)
-        found = {f"model.{name}": value for name, value in adapter.settings().items()}
+        from_adapter = {f"model.{name}": value for name, value in adapter.settings().items()}
         if model.pretrained in ("", source):
-            found["model.pretrained"], found["model.revision"] = adapter.base()
+            from_adapter["model.pretrained"], from_adapter["model.revision"] = adapter.base()
         if "data.tokenizer" not in given and model_file(source, "", "tokenizer.json") is not None:
-            found["data.tokenizer"] = source
+            from_adapter["data.tokenizer"] = source
     except PretrainedError as error:
         raise ConfigError(f"model.{'adapter' if model.adapter else 'pretrained'}: {error}") from None
-    if tokens := sorted({*found.pop("model.trained_tokens"), *model.trained_tokens}):
-        found["model.trained_tokens"] = tokens
-    return {**given, **verbatim(found)}
+    if tokens := sorted({*from_adapter.pop("model.trained_tokens"), *model.trained_tokens}):
+        from_adapter["model.trained_tokens"] = tokens
+    return {**given, **verbatim(from_adapter)}
 
 
 def replaced_by_adapter(config: RunConfig, written: Given) -> Iterator[SettingNotApplied]:
-    """Yield each of the settings that a user has written in whose place the run's adapter has its own value."""
+    """Yield a warning for each LoRA setting that the user has written, but that the adapter has overridden."""
     model = config.model
     if not model.adapter or not config.site.trains or config.mesh.has_ticket:
         return

@@ -1,4 +1,8 @@
-"""Refuses what a model's custom block cannot do. Some of that is known only once the block is measured."""
+"""Refuses settings that cannot work with a custom block, the user's own layer class (`model.block`).
+
+`checks.check` calls `check_block`. Some limits are known only once the block has been *measured*, that is, imported and
+tried. Until then `model.custom` is None, and those checks are skipped.
+"""
 
 from __future__ import annotations
 

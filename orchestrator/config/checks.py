@@ -1,4 +1,8 @@
-"""Checks of setting values and combinations. Each mistake is a ConfigError that says what to change."""
+"""Checks that the settings of a run can work together. Each mistake is a ConfigError that says what to change.
+
+`loading.load` calls `check` on every config, after `validation.py` has checked the type and range of each single value.
+The corpus has not been read yet, so a model without a vocabulary size is checked with the 256 ids of bytes.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ _LABEL_SELECTOR = re.compile(rf"!?(?:{_LABEL}|in\({_LABEL}(?:, ?{_LABEL})*\))")
 """Ray's syntax for labels. Its own check would cost every command the import of Ray."""
 _RESOURCE_SETTINGS = {"CPU": "ray.cpus_per_shard", "GPU": "ray.gpus_per_shard"}
 _KEY_CHECKS: Hook[Callable[[str], None]] = Hook("checkpoint", "format.keys", "check_public_key")
-"""Without the extension, the start refuses a run with any trustees."""
+"""Checks a trustee's public key. Without its extension, a run with trustees is refused at its start."""
 
 
 def check(config: RunConfig) -> None:
@@ -121,6 +125,11 @@ def check(config: RunConfig) -> None:
 
 
 def _check_pairs(config: RunConfig) -> None:
+    """Check the settings of objectives that compute sequences in pairs: DPO, and lessons that distil.
+
+    A *lesson* teaches a model facts. To keep its other abilities, it can compare each *ordinary* row, one that is not
+    of the lesson, with the base model's output for a copy of that row.
+    """
     train = config.train
     bounds = config.train.scoring_steps
     if len(bounds) % 2 or bounds != sorted(bounds):
@@ -133,7 +142,8 @@ def _check_pairs(config: RunConfig) -> None:
         raise ConfigError("train.objective=dpo takes one data.source, and no data.mix. Put the files into one folder.")
     together = "both answers of a pair" if train.has_pairs else "a row and the base model's copy of it"
     for local in variants(config.local).values():
-        if train.microbatch_size % (sequences := 2 * local.row_ranks):
+        sequences = 2 * local.row_ranks  # a whole pair for each rank that the microbatch is split over
+        if train.microbatch_size % sequences:
             raise ConfigError(
                 f"With train.objective={train.objective}, {together} are computed on one device, so "
                 f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."
@@ -141,6 +151,7 @@ def _check_pairs(config: RunConfig) -> None:
 
 
 def _check_recipe(config: RunConfig) -> None:
+    """Check that the options of the loss and of the computation suit the objective and the model."""
     model = config.model
     for key in ("model.mask_documents", "train.z_loss", "train.loss"):
         if attrgetter(key)(config) and config.train.objective != "next-token":
@@ -185,6 +196,7 @@ def _check_routers(model: ModelConfig) -> None:
 
 
 def _check_steering(config: RunConfig) -> None:
+    """Check the settings that alter a training under way: resumed changes, the decay, and rollbacks at spikes."""
     try:
         History.from_text(config.checkpoint.resumed_changes)
     except ValueError:
@@ -225,9 +237,10 @@ def _check_mix(data: DataConfig) -> None:
 
 
 def with_model_share(config: RunConfig) -> RunConfig:
-    """Return the config with a share that admits each stage. Before the tokenizer is known, assume bytes.
+    """Check `layout.max_model_share`, the largest fraction of the model that one participant may hold.
 
-    Raises ConfigError if the user's limit does not.
+    Return the config, with the limit raised to fit the largest stage if the user has not set it (`auto_share`). Before
+    the tokenizer is known, assume bytes. Raises ConfigError if a stage exceeds the user's own limit.
     """
     model = config.model
     layout = config.layout
@@ -244,6 +257,7 @@ def with_model_share(config: RunConfig) -> RunConfig:
             return dataclasses.replace(
                 config, layout=dataclasses.replace(layout, max_model_share=enough, auto_share=False)
             )
+        # Print as many decimals as it takes to show that the share exceeds the limit.
         digits = next((n for n in range(6) if round(100 * largest, n) > round(100 * layout.max_model_share, 6)), 6)
         raise ConfigError(
             f"With layout.stages={layout.stages} one participant would hold {largest:.{digits}%} of the model, more "
@@ -265,7 +279,7 @@ def _check_codec_overrides(config: RunConfig) -> None:
 
 
 def _check_message_size(config: RunConfig) -> None:
-    """A message between stages carries the activation of one microbatch, B x T x D. A direct link has no limit."""
+    """Check that the activation of one microbatch, B x T x D, fits into a message. Direct links have no limit."""
     if has_direct_links(config):
         return
     model = config.model
@@ -292,7 +306,7 @@ def run_shape(config: RunConfig) -> RunShape:
 
 
 def _check_run_size(config: RunConfig) -> None:
-    """The plan of a step, and its decision, have to fit into a message."""
+    """Check that a step's plan and its decision fit into a message. If not, name the setting to lower."""
     layout = config.layout
     train = config.train
     validations = run_shape(config).validation_microbatches
@@ -304,9 +318,10 @@ def _check_run_size(config: RunConfig) -> None:
     interval = config.averaging.interval
     if fits(train.num_microbatches, interval=interval):
         return
+    # Each bisection counts the values from 1 up that still fit, which gives the largest such value.
     if fits(train.num_microbatches):
         most = bisect.bisect_left(
-            range(1, interval), True, key=lambda one: not fits(train.num_microbatches, interval=one)
+            range(1, interval), True, key=lambda length: not fits(train.num_microbatches, interval=length)
         )
         raise ConfigError(
             f"averaging.interval={interval} with train.num_microbatches={train.num_microbatches} is more microbatches "
@@ -331,7 +346,7 @@ def _check_run_size(config: RunConfig) -> None:
 
 
 def _check_names(config: RunConfig) -> None:
-    """Names become folders and names of Ray actors."""
+    """Check the run's id and the participants' names, which become folders and names of Ray actors."""
     try:
         if config.run_id:
             checked_name(config.run_id, "run_id:")

@@ -1,4 +1,9 @@
-"""Checks the settings of a custom codec, and completes them with what it sends and what it learns."""
+"""Checks the settings of a custom codec, and completes them with what it sends and what it learns.
+
+A custom codec is the user's own code for compressing the tensors between stages. `check_codec` runs whenever a config
+is loaded, and imports nothing. `with_custom_codec` imports and tries the codec, and records the result in the config. A
+codec's *ends* are its optional sender and receiver: layers on both sides of a boundary that are trained with the model.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +93,7 @@ def check_codec(config: RunConfig) -> None:
 
 
 def _check_ends(config: RunConfig, has_ends: str) -> None:
+    """Raise ConfigError for settings that a codec with ends cannot work with. `has_ends` begins each message."""
     model = config.model
     codec = config.codec
     if model.is_pretrained or model.lora_rank or model.generic:

@@ -1,4 +1,9 @@
-"""Calls a user's learning rate schedule for every update of a run, and makes its `ScheduleTable`."""
+"""Calls a user's learning rate schedule for every update of a run, and makes its `ScheduleTable`.
+
+The table goes into the config, so participants look the rate up and never run the user's function. To stay small, it
+keeps only some steps, its *points*, and interpolates linearly between them. It also has a digest of the settings that
+it was made for, and is made again when those change.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from sharding.plan.steering import SCHEDULE_TABLE, StepSettings
 
 MAX_STEPS = 10_000_000
 USUAL_POINTS = 1024
+"""Up to this many points, the table aims at an error of `EXACT`. Beyond that, `TOLERANCE` is enough."""
 MAX_POINTS = 8192
 POINTS_OF_A_CHANGE = 224
 """This many fit into a change of a running job's settings."""
@@ -50,7 +56,7 @@ def with_schedule_table(config: RunConfig, *, anew: bool = False) -> RunConfig:
 
 
 def table_after(settings: StepSettings, most_points: int = MAX_POINTS) -> dict[str, Any]:
-    """Return the value that has to go with a change which leads to these settings, if any. Raises ValueError."""
+    """Return the new table, as a setting, if a change to these settings needs one. Raises ValueError."""
     optimizer = settings.optimizer
     if not is_custom("schedule", optimizer.schedule) or _has_table(optimizer, settings.train.steps):
         return {}
@@ -64,6 +70,7 @@ def unused_arguments(optimizer: OptimizerConfig) -> list[str]:
 
 
 def _offered(optimizer: OptimizerConfig, steps: int) -> dict[str, Any]:
+    """Return the keyword arguments that the user's function may ask for."""
     total = {"total_steps": max(1, steps - optimizer.schedule_start)}
     return total | {name: getattr(optimizer, name) for name in OF_THE_OPTIMIZER}
 
@@ -79,7 +86,7 @@ def _has_table(optimizer: OptimizerConfig, steps: int) -> bool:
 
 
 def _argument_names(function: Callable[..., Any]) -> list[str]:
-    """Return those after the step, without the ones that a `partial` has given."""
+    """Return the function's parameters after the step, except those that a `partial` has bound."""
     try:
         names = list(inspect.signature(function).parameters)[1:]
     except TypeError, ValueError:  # it is built in, and has no signature
@@ -88,6 +95,7 @@ def _argument_names(function: Callable[..., Any]) -> list[str]:
 
 
 def _table(optimizer: OptimizerConfig, steps: int, most_points: int = MAX_POINTS) -> str:
+    """Evaluate the schedule at every step, and return its table as text."""
     name = f"The schedule {optimizer.schedule!r}"
     offered = _offered(optimizer, steps)
     if offered["total_steps"] > MAX_STEPS:
@@ -104,6 +112,7 @@ def _table(optimizer: OptimizerConfig, steps: int, most_points: int = MAX_POINTS
 
 
 def _factor(name: str, function: Callable[..., Any], step: int, arguments: Mapping[str, Any]) -> float:
+    """Call the user's function for one step, and check that it returns a usable factor of the learning rate."""
     try:
         result = function(step, **arguments)
     except Exception as error:  # whatever the user's code raises
@@ -121,13 +130,14 @@ def _factor(name: str, function: Callable[..., Any], step: int, arguments: Mappi
 
 
 def _kept_steps(factors: npt.NDArray[np.float64], most_points: int) -> tuple[list[int], float]:
-    """Return the steps between which lines come closest to all factors, and their largest error.
+    """Choose the table's points. Return their steps, and the largest relative error of interpolating them.
 
     The step with the largest error is added until none is left (Douglas & Peucker 1973).
     """
     scale = np.maximum(factors, SMALL * factors.max() or 1.0)
 
     def segment(first: int, last: int) -> tuple[float, int, int, int]:
+        """Return a heap entry: the negated largest error, so that the worst comes first, and three steps."""
         line = np.linspace(factors[first], factors[last], last - first + 1)
         errors = np.abs(factors[first : last + 1] - line) / scale[first : last + 1]
         return -float(errors.max()), first, first + int(errors.argmax()), last

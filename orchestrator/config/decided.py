@@ -1,4 +1,8 @@
-"""Which settings a run decides as a whole, for all its participants."""
+"""Lists the settings that a run decides as a whole, so that a machine which joins cannot change them.
+
+All participants must agree on the model and the training, for example. Other settings, such as devices and the location
+of files, are each machine's own.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ SOURCE = ("model.pretrained", "model.revision", "model.config")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides. In the
 place of `model.config`, `model.architecture` travels."""
 ADAPTER = "model.adapter"
-"""The same holds for an adapter, with `model.adapter_hash`."""
+"""Where a machine gets the adapter. Each may choose, since `model.adapter_hash` identifies it."""
 
 
 def is_decided(key: str) -> bool:

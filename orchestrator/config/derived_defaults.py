@@ -1,4 +1,8 @@
-"""The defaults that follow from other settings, such as the codec and those of local steps."""
+"""Fills in the defaults that depend on other settings, such as the codec and those of local steps.
+
+`loading.load` applies them last when it composes a config, and only to settings that the user has not given. Each
+`_of_...` function returns a few defaults by key.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _CODEC_OF_SETTING = {
     "block_size": "quantized",
     "dtype": "dense",
 }
-"""Whoever gives one of these settings has asked for the only codec that uses it."""
+"""Setting -> the only codec that uses it. Giving the setting without `codec.name` selects that codec."""
 
 ROUNDED_OVER_THE_INTERNET = (
     "Over the internet (mesh.profile=wan), activations and their gradients travel rounded to 8 bits. "
@@ -52,19 +56,22 @@ def with_derived_defaults(config: RunConfig, given: Collection[str]) -> RunConfi
 
 
 def _of_depth(config: RunConfig) -> dict[str, object]:
-    """Every stage needs a layer."""
+    """Lower the number of stages to that of the layers, since every stage needs a layer."""
     layout = config.layout
     is_shallow = config.model.num_layers < layout.stages and not layout.layers_per_stage
     return {"layout.stages": config.model.num_layers} if is_shallow else {}
 
 
 def _of_schedule(config: RunConfig) -> dict[str, object]:
-    """Whoever asks for `linear` knows it from transformers, where it falls to 0."""
+    """Let the `linear` schedule fall to 0, as users know it from transformers."""
     return {"optimizer.min_lr_ratio": 0.0} if config.optimizer.schedule == "linear" else {}
 
 
 def _of_local_steps(config: RunConfig) -> dict[str, object]:
-    """Each replica's optimizer sees only its own tokens, so it has to remember more steps."""
+    """Raise beta2 for local steps, and set the outer learning rate that goes with it.
+
+    Each replica's optimizer sees only its own tokens, so it has to remember more steps.
+    """
     averaging = config.averaging
     has_custom = is_custom("optimizer", config.optimizer.name) or is_custom(
         "outer_optimizer", averaging.outer_optimizer
@@ -77,7 +84,7 @@ def _of_local_steps(config: RunConfig) -> dict[str, object]:
 
 
 def _of_rounds(config: RunConfig) -> dict[str, object]:
-    """A checkpoint or a validation ends a round, so only multiples of the interval leave all rounds whole."""
+    """Round the checkpoint and validation intervals up to whole rounds, since either one cuts a round short."""
     interval = config.averaging.interval
     periods = {"checkpoint.interval": config.checkpoint.interval, "train.validate_every": config.train.validate_every}
     return {key: math.ceil(steps / interval) * interval for key, steps in periods.items() if steps % interval}
@@ -93,6 +100,7 @@ def _of_milestones(config: RunConfig) -> dict[str, object]:
     length = config.averaging.interval
     if not every or config.site.is_invited:  # sites must agree on the interval, but each has its own retention
         return {}
+    # The candidates are whole numbers of rounds, from half to twice the usual interval.
     near = range(math.ceil(usual / 2 / length) * length, 2 * max(usual, length) + 1, length)
     fitting = [steps for steps in near if every % steps == 0]
     return {"checkpoint.interval": min(fitting, key=lambda steps: abs(steps - usual))} if fitting else {}
@@ -113,6 +121,7 @@ def with_default_codec(config: RunConfig, given: Collection[str]) -> RunConfig:
 
 
 def _named(override: CodecOverride, common: str) -> CodecOverride:
+    """Give a boundary's override the codec that its own settings imply, unless that is the `common` one."""
     asked = (name for setting, name in _CODEC_OF_SETTING.items() if getattr(override, setting, None) is not None)
     name = override.name or next(asked, common)
     return override if name == common else replace(override, name=name)

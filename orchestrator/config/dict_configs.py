@@ -1,4 +1,8 @@
-"""Turns omegaconf's DictConfig, as Hydra gives it to a program, into plain settings for the Python API."""
+"""Turns omegaconf's DictConfig, as Hydra gives it to a program, into plain settings for the Python API.
+
+A *resolver* is a function behind a reference such as `${name:argument}`, which the program has registered with
+omegaconf.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def plain_settings(config: DictConfig, overrides: Mapping[str, Any] | Sequence[s
     is_part = config._get_parent() is not None
 
     def plain(parent: Any, name: Any, written: Any) -> Any:
+        """Return the value `written`, which is `parent[name]`, with the references replaced that `load` could not."""
         try:
             if isinstance(written, dict):
                 return {key: plain(parent[name], key, inner) for key, inner in written.items()}
@@ -48,7 +53,7 @@ def plain_settings(config: DictConfig, overrides: Mapping[str, Any] | Sequence[s
 
 
 def _escaped(value: Any) -> Any:
-    """Return a resolved value in which `load` replaces nothing a second time."""
+    """Escape each `${` in a resolved value, so that `load` does not take it for a reference."""
     if isinstance(value, dict):
         return {name: _escaped(inner) for name, inner in value.items()}
     if isinstance(value, list):

@@ -1,4 +1,7 @@
-"""The default of `model.dropout`, and what cannot be combined with a model's dropout."""
+"""Chooses the default of `model.dropout`, and refuses the settings with which dropout cannot work.
+
+`model.dropout` is only a switch. The rates come from the model's own config.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Overrides of one entry of a list or a mapping, such as `data.mix.0.weight=5` or `optimizer.options.beta=0.9`.
+"""Applies overrides of one entry of a list or a mapping, such as `data.mix.0.weight=5` or `optimizer.options.a=1`.
+
+The list itself may come from another source, such as a config file. So `given.py` parses the override into
+`EntryChanges`, and `sources.py` applies these when it merges the sources.
 
 As in omegaconf, an index may stand in brackets or be negative, and a mapping is merged into the one that is there.
 """
@@ -27,7 +30,7 @@ class EntryChange:
 
 @dataclass(frozen=True)
 class EntryChanges:
-    """Stands for a setting's value among the given ones, until an earlier source has said what is changed."""
+    """Pending changes to one setting. They stand in for its value until they are applied to an earlier source's."""
 
     changes: tuple[EntryChange, ...]
 
@@ -69,7 +72,8 @@ def _changed(place: str, old: Any, path: tuple[str, ...], value: Any) -> Any:
         if not (isinstance(old, dict) and isinstance(value, dict) and value):
             return value
         return old | {name: _changed(f"{place}.{name}", old.get(name), (), inner) for name, inner in value.items()}
-    first, rest = path[0], path[1:]
+    first = path[0]
+    rest = path[1:]
     if isinstance(old, list):
         check_index(place, path)
         index = int(first)

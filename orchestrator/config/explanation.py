@@ -1,4 +1,7 @@
-"""Explains settings, for `tessera config` and docs/config.md."""
+"""Explains settings, for `tessera config` and docs/config.md.
+
+The explanations are the docstrings of the config's fields, which `settings.py` has collected.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +54,10 @@ MAIN_SETTINGS = {
 
 def explained(key: str = "") -> str:
     """Return the explanation of a setting, of a section, or of all settings if `key` is empty. Raises ConfigError."""
-    found = [setting for name, setting in user_settings().items() if not key or name == key or _is_below(name, key)]
-    if not found:
+    matching = [setting for name, setting in user_settings().items() if not key or name == key or _is_below(name, key)]
+    if not matching:
         raise ConfigError(unknown_setting(key))
-    return "".join(f"{_assignment(setting)}\n{_indented(_sentences(setting))}\n" for setting in found)
+    return "".join(f"{_assignment(setting)}\n{_indented(_sentences(setting))}\n" for setting in matching)
 
 
 def markdown_page() -> str:
@@ -114,8 +117,8 @@ def _is_override(setting: Setting) -> bool:
 
 def _table(rows: list[Setting]) -> str:
     lines = ["| setting | default | meaning |", "|---|---|---|"]
-    overrides = ", ".join(f"`{one.key.rpartition('.')[2]}`" for one in rows if _is_override(one))
-    for setting in (one for one in rows if not _is_override(one)):
+    overrides = ", ".join(f"`{row.key.rpartition('.')[2]}`" for row in rows if _is_override(row))
+    for setting in (row for row in rows if not _is_override(row)):
         meaning = setting.explanation.replace("|", r"\|") + _choices(setting)
         if setting.key.endswith(".overrides"):
             meaning += f" Besides `who`, an entry can have {overrides}."

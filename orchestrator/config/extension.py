@@ -1,4 +1,7 @@
-"""How an extension takes part in loading a config: with its checks, its defaults, its paths and its kind of run.
+"""Defines how an extension takes part in loading a config: with its checks, defaults, paths and kind of run.
+
+The core never names an extension. It calls each hook of `ConfigExtension` on all installed ones instead. Where a kind
+of run, such as an open run, behaves differently, the core asks `kind_of_run(config)`, a `RunKind`.
 
 The classes of all sections stay in the core, as plain data. A checkpoint stores every section, and parts of `serve`
 are signed, so a copy of Tessera without an extension must still read them and compute the same hash.
@@ -37,7 +40,12 @@ def if_given(config: RunConfig, reason: str, *keys: str) -> Iterator[SettingNotA
 
 
 class RunKind:
-    """The answers for an ordinary run: one user has started it, and knows who takes part."""
+    """Answers the core's questions about how a run behaves. An extension subclasses it for its own kind of run.
+
+    The defaults are those of an ordinary run: one user has started it, and knows who takes part. *Founders* are a run's
+    first participants, and a *ticket* lets a machine join. A *sealed* run encrypts its checkpoints, which only its
+    *trustees* can open.
+    """
 
     trusts_members = True
     """Whether what members send and report is taken as it is."""
@@ -52,11 +60,11 @@ class RunKind:
     max_auto_length = sys.maxsize
     """The most tokens that `train.seq_len=auto` gives a row."""
     speaks_of_settings = True
-    """Whether those who read its first lines know the settings by their names."""
+    """Whether the lines printed at the start may name settings, because the run's users know them."""
     row_noun = "rows"
-    """What those lines call the items of the data."""
+    """What the lines at the start call the items of the data."""
     start_phrase = "Starting from"
-    """What they say before the name of a pretrained model."""
+    """The words before the name of a pretrained model in the lines at the start."""
 
     def has_equal_founders(self, config: RunConfig) -> bool:
         """Return whether all first participants have one role, so that `local` describes the devices of each."""
@@ -67,11 +75,14 @@ class RunKind:
         return local
 
     def keeps_id_of(self, saved: Mapping[str, Any]) -> bool:
-        """Return whether a run without an id takes that of the checkpoint with these settings, which it resumes."""
+        """Return whether a run without an id takes the id of the checkpoint that it resumes, with settings `saved`."""
         return False
 
     def is_sealed_unasked(self, saved: Mapping[str, Any] | None) -> bool:
-        """Return whether its owner is its trustee if it names none. `saved`: the settings of a resumed checkpoint."""
+        """Return whether a run that names no trustees is sealed anyway, with its owner as the trustee.
+
+        `saved` has the settings of the checkpoint that the run resumes, if any.
+        """
         return False
 
     def promised_layers(self, config: RunConfig, store: Store) -> Iterable[Holding]:
@@ -87,7 +98,7 @@ class RunKind:
         return replace(config, data=replace(config.data, urls_only=True))
 
     def without_corpus_line(self, config: RunConfig) -> str:
-        """Return what the user of such a machine hears if it cannot read its `data.source`."""
+        """Return the line to print on a machine with a ticket that cannot read the run's `data.source`."""
         return "This machine computes without the run's text, which it does not need."
 
     def folder_suffix(self, config: RunConfig) -> str:
@@ -119,7 +130,7 @@ class ConfigExtension:
         return {}
 
     def with_begun_model(self, config: RunConfig, given: dict[str, Any]) -> RunConfig:
-        """Return a config whose pretrained model has come from a run, and so has got no defaults of a fine-tuning."""
+        """Adjust a config whose pretrained model came from a begun run, and so got no fine-tuning defaults."""
         return config
 
     def keeps_run_open(self, manifest: Manifest, written: Collection[str]) -> bool:

@@ -1,4 +1,8 @@
-"""The defaults of a fine-tuning and of a lesson, where they differ from those of a new model."""
+"""Chooses the defaults for training a pretrained model, where they differ from those of a new model.
+
+`pretrained.with_pretrained` applies them to the settings that the user has not given. A *lesson* is a short fine-tuning
+that teaches the model a few facts, with *ordinary* examples mixed in so that it keeps its abilities.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ WARMUP_SHARE = 0.05
 MAX_WARMUP_STEPS = 100
 MICROBATCHES = 4
 MICROBATCH_SIZE = 2
-"""For each rank. Rows are as long as the longest conversation, and few data need many small steps."""
+"""Sequences for each rank. Rows are as long as the longest conversation, and few data need many small steps."""
 VALIDATION_SAMPLES = 64
 
 LESSON: Given = {
@@ -27,7 +31,7 @@ LESSON: Given = {
     "train.validation_microbatches": 6,
     "optimizer.lr": 1e-3,
 }
-"""With these, a few facts are learned in a few steps; see benchmarks/studies/fine_tuning.md."""
+"""A lesson's defaults, with which a few facts are learned in a few steps; see benchmarks/studies/fine_tuning.md."""
 
 
 def tuning_defaults(config: RunConfig, given: Given) -> Given:
@@ -47,7 +51,8 @@ def tuning_defaults(config: RunConfig, given: Given) -> Given:
     if config.train.teaches and has_new_adapter:
         has_ordinary = bool(config.data.ordinary) or "data.ordinary" not in given
         defaults |= LESSON | {"data.packing": config.model.can_pack, "train.similar_questions": has_ordinary}
-    if rank := config.model.lora_rank if "model.lora_rank" in given else defaults.get("model.lora_rank"):
+    rank = config.model.lora_rank if "model.lora_rank" in given else defaults.get("model.lora_rank")
+    if rank:
         # With peft's defaults, a small model learns next to nothing in the few steps of a small file.
         defaults |= {"model.lora_alpha": 2.0 * rank, "model.lora_targets": [ALL_LINEAR]}
     return defaults

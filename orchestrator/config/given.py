@@ -1,4 +1,9 @@
-"""The settings that a user gives, by key: those of a config file, and `key=value` on the command line."""
+"""Reads one source of settings, such as a config file or a `key=value` argument, into a flat mapping by key.
+
+This is the first step of `loading.load`, and its results are called the *given* settings. Unknown keys are refused
+here, and lists and mappings are parsed. Single values stay text until `validation.py` gives them their types. A
+*reference* such as `${train.steps}` stays as it is until `resolution.py` replaces it.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +47,9 @@ class Verbatim(str):
 def verbatim(value: Any) -> Any:
     """Return a value with all its texts as `Verbatim`."""
     if isinstance(value, dict):
-        return {name: verbatim(one) for name, one in value.items()}
+        return {name: verbatim(inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [verbatim(one) for one in value]
+        return [verbatim(inner) for inner in value]
     return Verbatim(value) if isinstance(value, str) else value
 
 
@@ -71,12 +76,12 @@ def from_file(path: str) -> Given:
     try:
         given = from_mapping(read_config_file(path), f"The config file {path}")
     except ConfigError:
-        check_slips(path)
+        check_slips(path)  # a typo in the file's layout explains more than the error that it has caused
         raise
     if any(
-        config_fields()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
-        for key, one in given.items()
-        if isinstance(one, str) and one != MISSING and key not in RETIRED
+        config_fields()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(value))
+        for key, value in given.items()
+        if isinstance(value, str) and value != MISSING and key not in RETIRED
     ):
         check_slips(path)  # YAML has joined the next line to a number
     return given
@@ -110,6 +115,7 @@ def _user_keys() -> frozenset[str]:
 
 
 def _by_key(nested: Mapping[str, Any], allowed: Container[str], source: str) -> Given:
+    """Flatten nested sections into settings by key. `source` names them in errors."""
     given: Given = {}
     for key, value in _flat(nested, allowed):
         if key in given and isinstance(value, EntryChanges):
@@ -141,7 +147,7 @@ def _flat(nested: Mapping[str, Any], allowed: Container[str], prefix: str = "") 
     """Yield (key, value) of each setting in nested sections. Raises ConfigError for one that is not `allowed`."""
     for name, value in nested.items():
         key = f"{prefix}{name}"
-        if isinstance(value, EntryChanges) or key in RETIRED:  # read already, or never
+        if isinstance(value, EntryChanges) or key in RETIRED:  # parsed already, or no longer a setting
             yield key, value
         elif (entry := split_entry_key(key)) is not None and entry[0] in allowed:
             yield entry[0], EntryChanges((EntryChange(entry[1], _unmarked(_entry_value(*entry, value))),))
@@ -196,7 +202,7 @@ def _check_spaces(place: str, entry: Mapping[Any, Any]) -> None:
 
 
 def _unmarked(value: Any) -> Any:
-    """Return a value without `Unquoted` texts, which neither omegaconf nor PyYAML's writer takes."""
+    """Turn all `Unquoted` texts in a value into plain `str`, since omegaconf and PyYAML's writer refuse them."""
     if isinstance(value, dict):
         return {_unmarked(name): _unmarked(inner) for name, inner in value.items()}
     if isinstance(value, list):
@@ -249,7 +255,7 @@ def _with_marks(value: Any, written: Any) -> Any:
 
 
 def _value(setting: Setting, value: Any) -> Any:
-    """Return the value as its type can read it. An empty one empties the setting; one entry is a list of one."""
+    """Bring a value into the shape of its setting's type. An empty value empties it; one entry becomes a list."""
     if setting.optional and value in ("", "null"):
         return None
     if setting.key == "data.field" and isinstance(value, list) and len(value) == 2:
@@ -262,16 +268,20 @@ def _value(setting: Setting, value: Any) -> Any:
         return "" if value is None else value
     if isinstance(value, str) and value.lstrip()[:1] in ("[", "{") and not isinstance(value, Verbatim):
         value = _parsed(setting.key, value)
-    entries = value if isinstance(value, list) else [] if value in ("", None) else [value]
+    if value in ("", None):
+        return []
+    entries = value if isinstance(value, list) else [value]
     return [_entry(setting.key, entry) for entry in entries]
 
 
 def _entry(key: str, entry: Any) -> Any:
-    """Return an entry of a list. The values of its mappings have no setting that says their type."""
+    """Return an entry of a list, with those of its fields parsed that are free-form mappings."""
     if not isinstance(entry, dict):
         return entry
     _check_spaces(key, entry)
-    mappings = {name for name in entry if (one := config_fields().get(f"{key}[].{name}")) and one.value_type is dict}
+    mappings = {
+        name for name in entry if (field := config_fields().get(f"{key}[].{name}")) and field.value_type is dict
+    }
     waiting = {name for name in mappings if isinstance(entry[name], str) and has_reference(entry[name])}
     unset = {name for name in mappings if entry[name] is None}  # an empty mapping would replace the common one
     return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting - unset}
@@ -290,15 +300,15 @@ def _mapping(key: str, value: Any) -> Any:
 
 def _read_json(key: str, path: str) -> Any:
     try:
-        found = json.loads(read_small_file(Path(file_url_path(path)).expanduser(), MAX_BYTES))
+        content = json.loads(read_small_file(Path(file_url_path(path)).expanduser(), MAX_BYTES))
     except WrongFileError as error:
         raise ConfigError(f"{key}={quoted(path)} {error}. Name a file of JSON.") from None
     except (OSError, ValueError, RecursionError) as error:
         reason = error.strerror if isinstance(error, OSError) else f"it is not JSON: {error}"
         raise ConfigError(f"{key}={quoted(path)} cannot be read: {reason}.") from None
-    if not isinstance(found, dict):
+    if not isinstance(content, dict):
         raise ConfigError(f"{key}={quoted(path)} must contain a JSON object: {{...}}.")
-    return found
+    return content
 
 
 def _parsed(key: str, value: str) -> Any:

@@ -1,4 +1,7 @@
-"""What a machine at home or a rented container offers, and the threads that leave it usable for its person."""
+"""Chooses how many CPU threads a participant uses on a home computer or in a rented container.
+
+The count respects the container's limits, and leaves some cores free for the machine's user.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ from sharding import limits
 
 USED_CORES = 0.75
 CHANNELS_PER_THREAD = 64
-"""The products of a narrower model are too small to be divided further."""
+"""A model gets at most one thread per this many channels: smaller matmuls are not worth dividing."""
 CPU_QUOTA = limits.CGROUPS / "cpu.max"
-"""That of cgroup v2. The other limits of a container or a job are found from its folder."""
+"""The CPU quota file of cgroup v2. The other limits of a container or a job are found from its folder."""
 
 
 def allowed_cores() -> int:

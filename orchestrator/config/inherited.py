@@ -1,4 +1,8 @@
-"""What a command that continues a training takes over from it: the settings that the user has not named."""
+"""Says which stored settings a command inherits when it continues an earlier training.
+
+The user should have to name only what changes. So the other settings are taken from the earlier run, except those that
+describe a machine, and those that were chosen to suit a value which the user has now changed (`BELONG_TO`).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ INHERITED = (
     *("checkpoint.interval", "checkpoint.keep_", "checkpoint.trustee_timeout_s"),
     *("telemetry.prompts", "telemetry.wandb_project", "telemetry.mlflow_experiment"),
 )
-"""The other settings say where a command runs, whom it calls, which code it runs, or which faults it tries."""
+"""The prefixes of the inherited keys. The others say where a command runs, whom it calls, which code it runs,
+or which faults it tries."""
 OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 MAX_POSITIONS = "model.max_positions"
 _MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
@@ -53,7 +58,7 @@ BELONG_TO = {
     "layout.replicas": ("layout.max_replicas", "local.overrides"),
     "local.tensor_parallel": _RANKS,
 }
-"""A setting -> the beginnings of the keys whose stored values were chosen for its stored value."""
+"""A setting -> the prefixes of the keys that depend on it. If the user changes it, these are not inherited."""
 
 
 def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,9 +73,9 @@ def plain_settings(config: RunConfig) -> dict[str, Any]:
 
 
 def differences(stored: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
-    """Return the stored value of each setting that the config has otherwise."""
-    now = as_written(plain_settings(config))
-    return {key: value for key, value in as_written(stored).items() if now.get(key, value) != value}
+    """Return the stored value of each setting that differs in `config`."""
+    current = as_written(plain_settings(config))
+    return {key: value for key, value in as_written(stored).items() if current.get(key, value) != value}
 
 
 def with_codec_name(taken: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,7 +93,7 @@ def without_outdated(stored: Mapping[str, Any], changed: Collection[str]) -> dic
 def last_names(value: Any) -> Any:
     """Return a setting's value with only the last name of each path, so that it stays equal when files move."""
     if isinstance(value, list):
-        return [last_names(one) for one in value]
+        return [last_names(inner) for inner in value]
     if isinstance(value, Mapping):
-        return {name: last_names(one) for name, one in value.items()}
+        return {name: last_names(inner) for name, inner in value.items()}
     return Path(value).name if isinstance(value, str) and local_path(value) is not None else value

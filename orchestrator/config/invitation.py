@@ -1,4 +1,10 @@
-"""What a site takes from its tickets, if it does not start the whole run itself. An extension reads them."""
+"""Gives the config the facts that an invited site reads from its tickets.
+
+A run can span several *sites*, each with its own command and config. The owner's `tessera invite` writes a folder of
+*tickets* for them, the *invitation*. It also has the settings that follow from data or a model which a site may lack.
+The core only declares these types, and an extension reads the files. A *sealed* run encrypts its checkpoints, which
+only its *trustees* can open.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a Ray job's working directory means for the paths that a user names.
+"""Refuses outputs, and warns of inputs, in the working directory of a Ray job, which is a temporary uploaded copy.
 
 An output there would be deleted with the job. An input there may be missing or incomplete, because Ray does not upload
 what `.gitignore` and `.rayignore` name. The job sees only what has arrived, so it cannot know what was left out.
@@ -111,6 +111,7 @@ def _data_rules(folder: Path) -> list[str]:
             for rule in map(str.strip, file.read_text("utf-8-sig", "replace").splitlines()):
                 is_near = file in inside or folder.name in rule.split("/")
                 if rule and rule[0] not in "#!" and rule.isprintable() and (is_near or _DATA_RULE.search(rule)):
+                    # False sorts first: rules in or about this folder, and among those the ones that begin with `*`.
                     rules.append((not is_near, not rule.startswith("*"), rule))
     return list(dict.fromkeys(rule for *_, rule in sorted(rules)))
 
@@ -126,10 +127,10 @@ def with_upload_hint(sentence: str, error: BaseException, named: Iterable[str]) 
     here = uploaded_path(".")
     if here is None or isinstance(error, InJobFolderError):
         return sentence
-    paths = [found for path in (str(upload_root(here)), *named) for found in _mentions(path, sentence)]
+    paths = [mention for path in (str(upload_root(here)), *named) for mention in _mentions(path, sentence)]
     causes = list(_causes(error))
     paths += [str(cause.filename) for cause in causes if isinstance(cause, FileNotFoundError) and cause.filename]
-    lacks_file = any((path := uploaded_path(one)) and not path.is_file() for one in paths)
+    lacks_file = any((path := uploaded_path(place)) and not path.is_file() for place in paths)
     if not (lacks_file or any(isinstance(cause, ModuleNotFoundError) for cause in causes)):
         return sentence
     return f"{sentence.rstrip('.')}. {UPLOAD_HINT}"
@@ -137,8 +138,8 @@ def with_upload_hint(sentence: str, error: BaseException, named: Iterable[str]) 
 
 def _mentions(path: str, sentence: str) -> list[str]:
     """Return each place at or below a path that a sentence names."""
-    found = re.findall(rf"(?<![\w./-]){re.escape(path.rstrip('/'))}(?![\w-]|\.\w){_REST_OF_PATH}", sentence)
-    return [one.rstrip(".") for one in found] if path.strip("./") else []
+    mentions = re.findall(rf"(?<![\w./-]){re.escape(path.rstrip('/'))}(?![\w-]|\.\w){_REST_OF_PATH}", sentence)
+    return [mention.rstrip(".") for mention in mentions] if path.strip("./") else []
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

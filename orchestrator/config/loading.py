@@ -1,5 +1,9 @@
 """Loads a run config from defaults, YAML files and `key=value` arguments, and stores it.
 
+`load` is the entry point, and works in four steps. It reads each *source* into a flat mapping of *given* settings
+(`given.py`), and merges these (`sources.py`). It replaces *references* such as `${train.steps}` (`resolution.py`). It
+*composes* the config, which adds types, the model's sizes and derived defaults. Last, it checks it (`checks.py`).
+
 A stored config has the user's settings and the resolved values side by side in each section, as in all releases.
 `as_yaml` writes that layout, `from_yaml` reads it, and `config_hash` covers the part that participants must share.
 """
@@ -116,14 +120,18 @@ def load(
 
 
 def _allow_parts(config: RunConfig, sources: Sequence[Given], of_others: Sequence[Given]) -> None:
-    """Allow the working folder's parts that the user names now, or has named before."""
+    """Allow importing the *parts*, the user's own code in the working folder, that this user has ever named.
+
+    Names in `of_others`, the stored sources, do not count as the user's. See `named_parts.py`.
+    """
     values = values_by_key(config)
     own: Given = {}
     for source in sources:
         is_own = not any(source is other for other in of_others)
         for key, value in source.items():
             # The config has the value of a reference, but may also have replaced a name by that in a model's files.
-            own[key] = (values.get(key) if has_reference(value) else value) if is_own else None
+            written = values.get(key) if has_reference(value) else value
+            own[key] = written if is_own else None
     allow_remembered(config)
     allow_named(own)
 
@@ -149,7 +157,7 @@ def _data_sources(config: RunConfig) -> list[tuple[str, str]]:
     """Return each setting that may name a folder or a pattern of data, with its value."""
     data = config.data
     return [
-        *([(f"data.mix[{number}].source", one.source) for number, one in enumerate(data.mix)]),
+        *([(f"data.mix[{number}].source", entry.source) for number, entry in enumerate(data.mix)]),
         ("data.source", "" if data.mix else data.source),
         ("data.validation", data.validation),
         ("data.replay", data.replay),
@@ -161,7 +169,7 @@ def _data_sources(config: RunConfig) -> list[tuple[str, str]]:
 def _settled(
     sources: Sequence[Given], defaults: Given, old: OldSettings, compose: Callable[[Given], RunConfig]
 ) -> RunConfig:
-    """Return the config of the sources. `compose` gets plain values only, as if all were written out.
+    """Merge the sources, replace their references, and return the config. `compose` gets only plain values.
 
     A setting that refers to a derived value is left out of the first pass. Later passes give it the value that the pass
     before has derived, until nothing changes.
@@ -189,6 +197,7 @@ def _settled(
         final = values_by_key(config)
         asked = values_by_key(typed(given))
         left_open = {key: value for key, value in given.items() if is_auto(key, value)}
+        # References see a written value only if composing has kept it, and otherwise the final one.
         current = {
             key: value
             for key, value in written.items()
@@ -215,10 +224,10 @@ def plain_values(written: Given, keys: Collection[str]) -> Given:
         return wanted
     old = OldSettings()
     written = _renamed(old, written, "The config")
-    found = resolved_early(written)
-    if wanted.keys() - found.keys():
-        found = values_by_key(_settled([written], {}, old, _composed))
-    return {key: found[key] for key in wanted}
+    values = resolved_early(written)
+    if wanted.keys() - values.keys():
+        values = values_by_key(_settled([written], {}, old, _composed))
+    return {key: values[key] for key in wanted}
 
 
 def given_keys(
@@ -258,6 +267,7 @@ def command_defaults(command: str, given: Collection[str]) -> dict[str, Any]:
 
 
 def _composed(given: Given) -> RunConfig:
+    """Build the config from plain settings: add the preset, the adapter, the model's sizes and derived defaults."""
     preset = given.get("model.preset", ModelConfig.preset)
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
@@ -269,7 +279,7 @@ def _composed(given: Given) -> RunConfig:
     config = _with_default_length(with_stretched_positions(with_model(config, given), given), given)
     if given.get("data.field") == "text" and "data.has_named_field" not in given:
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, has_named_field=True))
-    if invitation := invitation_of(config):
+    if invitation := invitation_of(config):  # all sites must use the defaults of the release that has invited them
         former = invitation.defaults(config, given)
         if former.keys() - given.keys():
             return _composed(former | given)
@@ -277,7 +287,10 @@ def _composed(given: Given) -> RunConfig:
 
 
 def _with_default_length(config: RunConfig, given: Given) -> RunConfig:
-    """Let a new model's conversations lengthen the rows. Only its data can say whether it has any."""
+    """Set `data.lengthens_rows`, which lets long conversations raise a `train.seq_len` that the user left out.
+
+    Only the data can say later whether there are any.
+    """
     is_unnamed = "train.seq_len" not in given or config.data.lengthens_rows
     is_open = is_unnamed and config.site.trains and not config.train.auto_seq_len
     return dataclasses.replace(config, data=dataclasses.replace(config.data, lengthens_rows=is_open))
@@ -341,12 +354,16 @@ def _quote(node: Any) -> None:
         if node.tag.endswith(":str") and needs_quotes(node.value):
             node.style = "'"
         return
-    for child in node.value if isinstance(node, yaml.SequenceNode) else chain.from_iterable(node.value):
+    children = node.value if isinstance(node, yaml.SequenceNode) else chain.from_iterable(node.value)
+    for child in children:
         _quote(child)
 
 
 def _with_two_stores(shared: Any, config: RunConfig) -> Any:
-    """Keep two stores apart that have the same last name. A repeated command asks whether a start had only one."""
+    """Keep `checkpoint.resume` and `checkpoint.url` distinct if hiding their folders has made them equal.
+
+    A repeated command compares the two, to tell whether an earlier start had only one store.
+    """
     stores = shared.get("checkpoint", {})
     resume = stores.get("resume", "")
     if resume and resume == stores.get("url") and config.checkpoint.resume != config.checkpoint.url:
@@ -364,7 +381,9 @@ def from_yaml(text: str) -> RunConfig:
         raise ConfigError("This is not the config of a run.")
     given: Given = {}
     for name, value in nested.items():
-        given |= {f"{name}.{key}": one for key, one in value.items()} if isinstance(value, dict) else {str(name): value}
+        given |= (
+            {f"{name}.{key}": inner for key, inner in value.items()} if isinstance(value, dict) else {str(name): value}
+        )
     return validated(verbatim(completed(given)))
 
 
@@ -397,7 +416,7 @@ MEASURED_SETTINGS = (
     *("model.block_flops", "model.block_activations", "model.block_layers"),
     *("model.layer_costs", "model.sublayers", "model.splits_tokens", "model.codec_code_hash"),
 )
-"""They depend on the versions of torch and Python, so each site has its own and nobody signs them."""
+"""Settings that each site measures itself. They depend on the versions of torch and Python, so nobody signs them."""
 
 
 def shared_values(config: RunConfig) -> dict[str, Any]:

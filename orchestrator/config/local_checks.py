@@ -1,4 +1,8 @@
-"""Checks of the section `local`: what each participant decides about its devices."""
+"""Checks the section `local`, which says how a participant uses its devices.
+
+`local.overrides` can give some participants other values, so each check covers all *variants*: the common settings, and
+the result of each override.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +19,22 @@ from sharding.zero.deepspeed_config import check_conflicts, check_values
 
 
 def variants(local: LocalConfig) -> dict[str, LocalConfig]:
-    """Return the common settings, and those with each override -> the key under which the user has written them."""
-    found = {"local": local}
-    for number, one in enumerate(local.overrides):
-        given = {name: value for name, value in vars(one).items() if name != "who" and value is not None}
-        found[f"local.overrides[{number}]"] = dataclasses.replace(local, **given)
-    return found
+    """Return the common settings and the result of each override, by the key under which the user wrote them."""
+    by_key = {"local": local}
+    for number, override in enumerate(local.overrides):
+        changed = {name: value for name, value in vars(override).items() if name != "who" and value is not None}
+        by_key[f"local.overrides[{number}]"] = dataclasses.replace(local, **changed)
+    return by_key
 
 
 def check_local(config: RunConfig) -> None:
     """Raise ConfigError for local devices that cannot compute the model, and for contradictions."""
     model = dataclasses.replace(config.model, vocab_size=config.model.vocab_size or 256)
     sequences = config.train.microbatch_size
-    found = variants(config.local)
-    most_ranks = max(local.tensor_parallel for local in found.values())
-    _check_fp8(config, found)
-    for key, local in found.items():
+    by_key = variants(config.local)
+    most_ranks = max(local.tensor_parallel for local in by_key.values())
+    _check_fp8(config, by_key)
+    for key, local in by_key.items():
         if local.device == "mps" and local.world_size > 1:
             splits = " and ".join(f"{key}.{name}" for name in SPLITS if getattr(local, name) > 1)
             raise ConfigError(f"{key}.device=mps is one GPU: set {splits} to 1.")
@@ -67,15 +71,19 @@ def check_local(config: RunConfig) -> None:
             raise ConfigError(str(error)) from None
 
 
-def _check_fp8(config: RunConfig, found: dict[str, LocalConfig]) -> None:
-    """A twin allows for its own rounding, and FP8 moves a stage's gradient about as far as one in bf16 tolerates."""
-    in_fp8 = [key for key, local in found.items() if local.dtype == "fp8"]
+def _check_fp8(config: RunConfig, by_key: dict[str, LocalConfig]) -> None:
+    """Refuse FP8 on Apple's GPU, and where replicas with other dtypes could mistake its rounding for wrong work.
+
+    In a spot check, one replica recomputes another's work, and allows only for its own rounding. FP8 moves a stage's
+    gradient about as far as a checker in bf16 tolerates.
+    """
+    in_fp8 = [key for key, local in by_key.items() if local.dtype == "fp8"]
     if not in_fp8 or not config.trains:
         return
     for key in in_fp8:
-        if found[key].device == "mps":
+        if by_key[key].device == "mps":
             raise ConfigError(f"Apple's GPU cannot multiply in FP8: set {key}.dtype=auto.")
-    may_be_mixed = len(in_fp8) < len(found) or config.mesh.has_ticket or not config.site.starts_all
+    may_be_mixed = len(in_fp8) < len(by_key) or config.mesh.has_ticket or not config.site.starts_all
     if may_be_mixed and config.layout.stages > 1 and config.consensus.check_share and not config.consensus.allows_fp8:
         raise ConfigError(
             f"Replicas of another type could take the rounding of {in_fp8[0]}.dtype=fp8 for wrong work: set "
@@ -84,7 +92,7 @@ def _check_fp8(config: RunConfig, found: dict[str, LocalConfig]) -> None:
 
 
 def with_fp8_allowed(config: RunConfig, given: Collection[str]) -> RunConfig:
-    """Return the config with checks that tolerate the FP8 of its own participants, since guests may come later."""
+    """Turn `consensus.allows_fp8` on if a participant here uses FP8, since others may join with other dtypes."""
     if "consensus.allows_fp8" in given or config.mesh.has_ticket or not config.trains:
         return config
     if all(local.dtype != "fp8" for local in variants(config.local).values()):
@@ -97,12 +105,12 @@ def check_deepspeed(local: LocalConfig) -> None:
 
     It is imported in another process, because it would keep its memory, and only if there are such settings.
     """
-    given = {f"{key}.deepspeed": one for key, one in variants(local).items() if one.deepspeed}
-    if not given:
+    to_check = {f"{key}.deepspeed": variant for key, variant in variants(local).items() if variant.deepspeed}
+    if not to_check:
         return
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as process:
-        for key, one in given.items():
+        for key, variant in to_check.items():
             try:
-                process.submit(check_values, one, key).result()
+                process.submit(check_values, variant, key).result()
             except ValueError as error:
                 raise ConfigError(str(error)) from None

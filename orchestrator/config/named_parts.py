@@ -1,5 +1,8 @@
 """Decides which parts in the working folder may be imported: those that this machine's user has named.
 
+A *part* is the user's own Python code that a setting names, such as a block or an optimizer. Importing it runs it, so a
+name in somebody else's checkpoint or ticket must not be enough.
+
 A name is remembered with its folder and with its source's hash. So `export` and a resume, which read it from a
 checkpoint, need no flag after the user's own training, also if that was a Ray job with a copy of the folder.
 """
@@ -35,11 +38,13 @@ def allow_remembered(value: object) -> None:
 
 
 def _records(name: str, part: ProjectPart) -> list[Path]:
+    """Return the two marker files that remember a part: one for its location, and one for its source's hash."""
     keys = (f"{name} {part.origin}", f"{name} {part.source_hash}")
     return [state_folder() / "parts" / hashlib.sha256(key.encode(errors="replace")).hexdigest() for key in keys]
 
 
 def _texts(value: object) -> Iterator[str]:
+    """Yield every string in a nested value."""
     if isinstance(value, str):
         yield value.removeprefix("part:")  # as in `data.source`
     elif isinstance(value, Mapping):

@@ -1,4 +1,8 @@
-"""The settings that follow from `model.config`: a new model with an architecture of transformers."""
+"""Derives the settings of a new, untrained model from the transformers `config.json` that `model.config` names.
+
+`loading.load` calls `with_architecture`, the counterpart of `pretrained.with_pretrained`. If the tokenizer is to decide
+the vocabulary, its size stays 0 until the data are read and `with_vocabulary` is called.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from sharding.pretrained.model_settings import new_model_settings
 
 EXAMPLES = {"example:experts_30b": EXPERTS}
 CHANGEABLE = ("vocab_size", "pad_token_id", "max_positions")
-"""The settings that go before the config's values."""
+"""The settings in which the user's value may differ from that of the config.json."""
 
 
 def with_architecture(config: RunConfig, given: Given) -> RunConfig:
@@ -37,18 +41,18 @@ def with_architecture(config: RunConfig, given: Given) -> RunConfig:
     defaults: Given = {}
     if source.has_tokenizer and given.get("data.tokenizer", model.config) == model.config:
         defaults = {"data.tokenizer": model.config, "data.tokenizer_revision": source.revision}
-    found = _settings(model, source.content, model.vocab_size)
+    from_json = _settings(model, source.content, model.vocab_size)
     if not model.vocab_size and ("model.vocab_size" in given or not source.names_vocabulary):
-        found["vocab_size"] = 0  # see `with_vocabulary`
-    for name, value in found.items():
+        from_json["vocab_size"] = 0  # see `with_vocabulary`
+    for name, value in from_json.items():
         if f"model.{name}" in given and getattr(model, name) != value and name not in (*CHANGEABLE, "architecture"):
             raise ConfigError(
                 f"model.{name}={getattr(model, name)}, but model.config={model.config} gives {value}. Leave it out, "
                 "and change the config.json instead."
             )
-    defaults |= generic_defaults(found["architecture"], config, given)
-    decided = {f"model.{name}": value for name, value in found.items()}
-    decided["model.max_positions"] = max(model.max_positions, found["max_positions"])
+    defaults |= generic_defaults(from_json["architecture"], config, given)
+    decided = {f"model.{name}": value for name, value in from_json.items()}
+    decided["model.max_positions"] = max(model.max_positions, from_json["max_positions"])
     return typed(defaults | given | decided | {"model.revision": source.revision})
 
 
@@ -57,9 +61,9 @@ def with_vocabulary(model: ModelConfig, vocab_size: int) -> ModelConfig:
     generic = model.generic
     if generic is None or model.is_pretrained or generic.tables[0].shape[0] == vocab_size:
         return dataclasses.replace(model, vocab_size=vocab_size)
-    found = _settings(model, generic.config, vocab_size)
-    found["max_positions"] = model.max_positions
-    return dataclasses.replace(model, **found)
+    settings = _settings(model, generic.config, vocab_size)
+    settings["max_positions"] = model.max_positions
+    return dataclasses.replace(model, **settings)
 
 
 def _source(model: ModelConfig) -> ConfigSource:

@@ -1,4 +1,9 @@
-"""Checks of the two optimizers, of their learning rate schedule, and of what they are combined with."""
+"""Checks the optimizers, the learning rate schedule, and the settings that they are combined with.
+
+The *inner* optimizer takes each step. With local steps, the *outer* one applies the replicas' average after each round.
+Either may be *custom*, the user's own code. Some of its traits are known only once it has been *described*, that is,
+imported and tried, so those checks are skipped while its description is empty.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from sharding.plan.optimizer_traits import SETTINGS, UNSAVED_STATE, outer_traits
 from sharding.plan.schedule_table import parse_schedule_table
 
 MOST_OF_THE_FIRST_WEIGHTS = 0.1
+"""The user is warned if the first step's weights make up more than this share of the final moving average."""
 
 
 def check_optimizers(config: RunConfig) -> None:
@@ -81,7 +87,7 @@ def check_built_in_schedule(name: str, run: str) -> None:
 
 
 def check_name(kind: str, name: str, source_hash: str) -> None:
-    """Raise ConfigError for an unknown part.
+    """Raise ConfigError if the name of an optimizer or a schedule is neither built in nor a known custom part.
 
     A part with a hash is that of a ticket or a checkpoint. It is looked for only where it is about to run.
     """
@@ -94,13 +100,17 @@ def check_name(kind: str, name: str, source_hash: str) -> None:
 
 
 def _check_options(key: str, options: Mapping[str, Any], **settings: str) -> None:
-    """`settings`: the options that Tessera sets in every group, and the settings from which it takes them."""
+    """Refuse options that Tessera would overwrite. `settings` maps each to the setting that supplies it."""
     for option, setting in settings.items():
         if option in options:
             raise ConfigError(f"{key} has {option}, which would have no effect. Set {setting} instead.")
 
 
 def _check_equal_bits(config: RunConfig) -> None:
+    """Refuse a custom optimizer after whose step the replicas' weights could differ in any bit.
+
+    That happens if an operation rounds differently between replicas, or if its saved state is incomplete.
+    """
     averaging = config.averaging
     inner = traits(config.optimizer).inexact_operation if config.optimizer.description else ""
     outer = outer_traits(averaging).inexact_operation if averaging.outer_description else ""
@@ -154,6 +164,7 @@ def schedule_warnings(optimizer: OptimizerConfig, steps: int) -> list[str]:
             "never decays. Lower the first, or raise the second."
         )
     elif optimizer.schedule == "wsd" and peak < steps:
+        # By default, the decay takes the last tenth of the schedule.
         begins = start + (steps - start) * 9 // 10 if decay_start is None else decay_start
         if begins < peak:
             lines.append(

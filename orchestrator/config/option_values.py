@@ -30,11 +30,11 @@ def read_options(place: str, value: Any) -> Any:
     place: names the value for the user, such as `optimizer.options.betas`.
     """
     if isinstance(value, dict):
-        found = {}
+        options = {}
         for name, inner in value.items():
             _check_name(place, name, inner)
-            found[str(name)] = read_options(f"{place}.{name}", inner)
-        return found
+            options[str(name)] = read_options(f"{place}.{name}", inner)
+        return options
     if isinstance(value, list):
         return [read_options(f"{place}[{index}]", inner) for index, inner in enumerate(value)]
     if not isinstance(value, Unquoted):
@@ -51,6 +51,7 @@ def needs_quotes(text: str) -> bool:
 
 
 def _read(place: str, text: str) -> Any:
+    """Return the number, truth value or None that an unquoted text stands for, or else the same text object."""
     if "${" in text or len(text) > _LONGEST_NUMBER:  # a reference is read once it is replaced
         return text
     if text.lower() in TRUTH:
@@ -78,6 +79,7 @@ def _read(place: str, text: str) -> Any:
 
 
 def _check_name(place: str, name: Any, value: Any) -> None:
+    """Raise ConfigError for a key that shows a typo in the mapping, or that is not a text."""
     if isinstance(name, Unquoted) and value is None and not name.isidentifier():  # as in {a:1}, {a=1} and {a: 0,5}
         raise ConfigError(
             f"{place} has {quoted(str(name))} as a name without a value. Write options as {{a: 0.5, b: [1, 2]}}, with "

@@ -1,4 +1,7 @@
-"""Makes the paths in a run config absolute, because participants do not run in the folder of the command."""
+"""Makes the paths in a run config absolute, because participants do not run in the folder of the command.
+
+It also refuses output locations that would lose a run's results, such as the working directory of a Ray job.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             else config.model.config,
         ),
         data=dataclasses.replace(
-            data.with_sources(lambda one: _absolute_corpus(one.source)),
+            data.with_sources(lambda entry: _absolute_corpus(entry.source)),
             tokenizer=data.tokenizer
             if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
             else absolute_url(data.tokenizer, "data.tokenizer"),
@@ -107,7 +110,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             output=absolute_folder(telemetry.output, "telemetry.output"),
             tensorboard=absolute_url(telemetry.tensorboard, "telemetry.tensorboard"),
             mlflow=_absolute_mlflow(telemetry.mlflow),
-            eval_tasks=[one if is_task_name(one) else _absolute_corpus(one) for one in telemetry.eval_tasks],
+            eval_tasks=[task if is_task_name(task) else _absolute_corpus(task) for task in telemetry.eval_tasks],
         ),
         checkpoint=dataclasses.replace(
             checkpoint,
@@ -157,8 +160,10 @@ def _absolute_model(source: str) -> str:
 def _absolute_offload(local: LocalConfig) -> LocalConfig:
     """Return the devices' settings with absolute folders for optimizer state."""
     overrides = [
-        dataclasses.replace(one, offload_dir=one.offload_dir and absolute_folder(one.offload_dir, "local.offload_dir"))
-        for one in local.overrides
+        dataclasses.replace(
+            override, offload_dir=override.offload_dir and absolute_folder(override.offload_dir, "local.offload_dir")
+        )
+        for override in local.overrides
     ]
     folder = local.offload_dir and absolute_folder(local.offload_dir, "local.offload_dir")
     return dataclasses.replace(local, offload_dir=folder, overrides=overrides)

@@ -1,4 +1,9 @@
-"""The settings that follow from `model.pretrained`: its sizes, its tokenizer, and defaults that suit fine-tuning."""
+"""Derives settings from `model.pretrained`: its sizes, its tokenizer, and defaults that suit fine-tuning.
+
+`loading.load` calls `with_pretrained`, and `checks.check` calls the checks below. The model's files *decide* its sizes,
+and a user's *given* value that contradicts them is an error. A *generic* model is computed by the modules of
+transformers, and any other by Tessera's built-in decoder.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ from sharding.pretrained.model_settings import pretrained_settings, splits_token
 from sharding.pretrained.transformers_version import check_transformers
 
 OWN_DECODER = ("rope_", "norm_eps", "family", "head_dim", "sliding_window")
+"""The prefixes of the model's settings that only the built-in decoder reads."""
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
 
@@ -47,16 +53,15 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     model = config.model
     revision = decided.pop("model.revision", "")
     tokenizer = decided.pop("data.tokenizer", model.pretrained)
-    if decided.get(
-        "model.published_format"
-    ):  # it can also be widened, as a full fine-tuning needs it, or rounded again
+    if decided.get("model.published_format"):
+        # Quantized weights need not stay as published: a full fine-tuning widens them, and a user may round again.
         decided.pop("model.frozen", None)
         given = ({"model.frozen": PUBLISHED} if model.lora_rank or not config.trains else {}) | given
     for key, value in decided.items():
-        found = getattr(model, key.removeprefix("model."))
-        if key in given and found != value and not key.startswith(CHANGEABLE):
-            if (key, found) != ("model.vocab_size", 0):
-                raise ConfigError(f"{key}={found}, but the model {model.pretrained} has {value}. Leave it out.")
+        configured = getattr(model, key.removeprefix("model."))
+        if key in given and configured != value and not key.startswith(CHANGEABLE):
+            if (key, configured) != ("model.vocab_size", 0):  # 0 leaves the size open
+                raise ConfigError(f"{key}={configured}, but the model {model.pretrained} has {value}. Leave it out.")
             given = given | {key: value}
     defaults = schedule_defaults(config, given) | {"codec.ratio": float(UNCALIBRATED_RATIO)}
     if described := decided.get("model.architecture"):
@@ -67,6 +72,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         given = {"data.tokenizer": "bytes", "data.num_ids": decided["model.vocab_size"]} | given
     elif tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
+    # Later ones win.
     chosen = defaults | decided | given | {"model.revision": revision}
     if not config.trains and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
@@ -93,7 +99,7 @@ def generic_defaults(described: str, config: RunConfig, given: Given) -> Given:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     defaults: Given = {}
-    if not all(architecture.targets([one]) for one in ModelConfig().lora_targets):
+    if not all(architecture.targets([target]) for target in ModelConfig().lora_targets):
         defaults["model.lora_targets"] = [ALL_LINEAR]
     if architecture.has_router and config.trains and not model.lora_rank:
         defaults["model.train_routers"] = True
@@ -114,7 +120,10 @@ def check_generic(model: ModelConfig) -> None:
 
 
 def with_known_splits(config: RunConfig) -> RunConfig:
-    """Return the config with what its ranks have to know of the model. A stored one may lack it. Raises ConfigError."""
+    """Fill in how a generic model can be split for tensor and context parallelism, if the run uses these.
+
+    A stored config may lack that. Raises ConfigError.
+    """
     model = config.model
     architecture = model.generic
     if architecture is None:
@@ -137,16 +146,16 @@ def _model_settings(config: RunConfig) -> Given:
         return {}
     try:
         revision = commit_of(model.pretrained, model.revision)
-        found = pretrained_settings(model.pretrained, revision, model.implementation) | {"revision": revision}
+        settings = pretrained_settings(model.pretrained, revision, model.implementation) | {"revision": revision}
     except PretrainedError as error:
         if saved := resumed_model(config):
             return saved
         raise ConfigError(f"model.pretrained: {error}") from None
-    if model.block and "block" not in found:
+    if model.block and "block" not in settings:
         raise ConfigError(
             f"The model {model.pretrained} has no weights for the block {model.block!r}: name an export of that block."
         )
-    return {f"model.{name}": value for name, value in found.items()}
+    return {f"model.{name}": value for name, value in settings.items()}
 
 
 def check_pretrained(config: RunConfig) -> None:
@@ -190,6 +199,7 @@ def check_lengths(config: RunConfig) -> None:
                 f"{key}={tokens}, but the table of positions of {architecture.class_name} has room for {limit} tokens. "
                 f"Set it to at most that{longer}."
             )
+    # Beyond this length, an indexer chooses which tokens are attended to. It gets no gradient, so it never learns.
     dense = architecture.dense_tokens
     if dense is not None and dense < length and not model.is_pretrained:
         unreached = f"No gradient reaches {', '.join(architecture.unreached)} of {architecture.class_name}"

@@ -1,4 +1,8 @@
-"""Refuses `${...}` references that multiply, before any of them is replaced."""
+"""Refuses a config whose `${...}` references would expand to an enormous size.
+
+A few values that each refer to another one several times grow exponentially, and omegaconf would use up time and memory
+on them. So `check_references` estimates the work before any reference is replaced.
+"""
 
 from __future__ import annotations
 
@@ -34,30 +38,36 @@ def check_references(nested: Mapping[str, Any]) -> None:
             collect((*path, name), inner)
 
     def targets(written: str) -> list[Path]:
+        """Return the paths of all values that the reference with this content may name."""
         resolver, _, arguments = written.partition(":")
         if resolver.strip() == "oc.env":
             return []
         key = (arguments or resolver).split(",")[0]
         if "${" in key:
-            return [()]
+            return [()]  # the root, and so every setting
         names = tuple(_NAME.findall(key))
+        # Cut the path at a text, which may itself refer to a mapping. References can be relative, so match by suffix.
         known = next(
             (names[:end] for end in range(len(names), 0, -1) if isinstance(values.get(names[:end]), str)), names
         )
         return [path for path in by_name[known[-1]] if path[-len(known) :] == known] if known else []
 
     def follow(path: Path, within: tuple[Path, ...]) -> None:
+        """Count the cost of expanding the value at `path`. `within` has the values whose references led here."""
         nonlocal replacements, characters
         value = values[path]
         characters += len(value) if isinstance(value, str) else 0
-        characters += 100 * bool(within)  # an empty entry takes time, too
+        if within:
+            characters += 100  # an empty entry takes time, too
         for name, _ in _children(value):
             follow((*path, name), within)
-        for found in _OPENING.finditer(value) if isinstance(value, str) and path not in within else ():
+        is_expanded = isinstance(value, str) and path not in within  # a cycle is not followed again
+        references = _OPENING.finditer(value) if is_expanded else ()
+        for reference in references:
             replacements += 1
             if replacements > MAX_REPLACEMENTS or len(within) >= MAX_DEPTH:
                 raise _too_many((*within, path)[0])
-            for target in targets(found[1]):
+            for target in targets(reference[1]):
                 follow(target, (*within, path))
         if within and characters > MAX_CHARACTERS:
             raise _too_many(within[0])
@@ -67,8 +77,11 @@ def check_references(nested: Mapping[str, Any]) -> None:
 
 
 def _children(value: Any) -> list[tuple[str, Any]]:
-    entries = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    return [(str(name), inner) for name, inner in entries]
+    if isinstance(value, dict):
+        return [(str(name), inner) for name, inner in value.items()]
+    if isinstance(value, list):
+        return [(str(index), inner) for index, inner in enumerate(value)]
+    return []
 
 
 def _too_many(path: Path) -> ConfigError:

@@ -2,6 +2,9 @@
 
 omegaconf does the replacing. A reference may name a setting that nobody has given, whose value a preset or a pretrained
 model decides. Until that value is known, a marker stands for it, and a setting that ends up with a marker has to wait.
+
+`loading.load` first calls `resolved_early`, which leaves those settings out. Once it has composed a config, `resolved`
+replaces the rest. `check_decided` then refuses references to values that only the start of the run decides.
 """
 
 from __future__ import annotations
@@ -41,9 +44,9 @@ def check_filled(given: Mapping[str, Any]) -> None:
 
 def _missing_places(place: str, value: Any) -> list[str]:
     if isinstance(value, dict):
-        return [found for name, inner in value.items() for found in _missing_places(f"{place}.{name}", inner)]
+        return [missing for name, inner in value.items() for missing in _missing_places(f"{place}.{name}", inner)]
     if isinstance(value, list):
-        return [found for index, inner in enumerate(value) for found in _missing_places(f"{place}[{index}]", inner)]
+        return [missing for index, inner in enumerate(value) for missing in _missing_places(f"{place}[{index}]", inner)]
     return [place] if value == MISSING and not isinstance(value, Verbatim) else []
 
 
@@ -56,10 +59,10 @@ def resolved_early(given: Given) -> Given:
         return given
     known = {key: value for key, value in given.items() if not is_auto(key, value)}
     tree = _tree({key: _marker(key) for key in config_fields() if "[]" not in key} | known)
-    found = {}
+    plain = {}
     for key, value in given.items():
         if not has_reference(value):
-            found[key] = value
+            plain[key] = value
             continue
         try:
             replaced = _replaced(tree, key)
@@ -68,8 +71,8 @@ def resolved_early(given: Given) -> Given:
                 raise
             continue
         if not _MARKER.search(str(replaced)):
-            found[key] = read_value(key, replaced, value)
-    return found
+            plain[key] = read_value(key, replaced, value)
+    return plain
 
 
 def resolved(given: Given, values: Mapping[str, Any]) -> Given:
@@ -152,7 +155,7 @@ def _literal(value: Any) -> Any:
 
 
 def _escaped(key: str, value: Any) -> Any:
-    """Return a value of which omegaconf replaces only the references of this machine's user."""
+    """Escape the `${` that omegaconf must leave alone: in `Verbatim` texts, and shell variables in paths."""
     if isinstance(value, dict):
         return {str(name): _escaped(f"{key}.{name}", inner) for name, inner in value.items()}
     if isinstance(value, list):
@@ -165,8 +168,10 @@ def _escaped(key: str, value: Any) -> Any:
 
 
 def _tree(values: Given) -> Any:
+    """Build the omegaconf tree in which the references among these settings are looked up."""
     referring = {key: value for key, value in values.items() if has_reference(value)}
-    if not _NO_VARIABLE.search(str(referring)):  # omegaconf is slow to build a tree of all settings
+    # omegaconf is slow to build a tree of all settings, and references to environment variables need none of them.
+    if not _NO_VARIABLE.search(str(referring)):
         values = referring
     nested = nested_sections({key: _escaped(key, value) for key, value in values.items() if key in config_fields()})
     check_references(nested)

@@ -1,4 +1,8 @@
-"""Completes and checks the settings that stretch rotary positions."""
+"""Completes and checks the settings that stretch rotary position embeddings (RoPE) to a longer context.
+
+The scalings in `FROM_A_LENGTH` need `model.rope_original_positions`, the length that the model was trained with. If the
+user leaves it out, it is read from the checkpoint that the run resumes.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,9 @@ FROM_A_LENGTH = ("yarn", "llama3")
 
 
 def with_stretched_positions(config: RunConfig, given: Given) -> RunConfig:
-    """Return the config with the length from which its scaling stretches. Raises ConfigError."""
+    """Return the config with `model.rope_original_positions`, if its scaling needs that. Raises ConfigError."""
     model = config.model
-    if config.mesh.has_ticket or model.pretrained_hash:  # those of a run that has begun
+    if config.mesh.has_ticket or model.pretrained_hash:  # the run has begun, so its settings are complete
         return config
     is_unused = model.rope_factor != 1 and model.rope_scaling == "none" and "model.rope_scaling" not in given
     if is_unused and not (config.data.fingerprint or _has_begun_so(config)):
@@ -33,12 +37,13 @@ def with_stretched_positions(config: RunConfig, given: Given) -> RunConfig:
 
 
 def _has_begun_so(config: RunConfig) -> bool:
+    """Return whether the resumed checkpoint already had this `rope_factor` without a scaling."""
     saved, _ = _resumed(config.checkpoint)
     return (saved.get("rope_scaling"), saved.get("rope_factor")) == ("none", config.model.rope_factor)
 
 
 def _trained_length(config: RunConfig) -> int:
-    """A run that is stretched already keeps its value."""
+    """Return the context length that the model was trained with. A run that is stretched already keeps its value."""
     saved, length = _resumed(config.checkpoint)
     if not length:
         return config.model.rope_original_positions

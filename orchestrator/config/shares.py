@@ -1,4 +1,4 @@
-"""The rule by which work becomes a share."""
+"""The `shares` section of the run config: how much credit a participant gets for its work."""
 
 from __future__ import annotations
 

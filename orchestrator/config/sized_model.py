@@ -1,4 +1,4 @@
-"""The size of a model's vocabulary before its corpus has been read."""
+"""Estimates the size of a model's vocabulary, for code that needs the model's size before the corpus is read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def sized_model(config: RunConfig) -> ModelConfig:
     model = config.model
     if model.vocab_size:
         return model
-    usual = PRESETS[config.model.preset].get("vocab_size")
-    other = usual if isinstance(usual, int) and usual else SUBWORD_IDS
-    assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, other)
+    of_preset = PRESETS[config.model.preset].get("vocab_size")
+    subword_ids = of_preset if isinstance(of_preset, int) and of_preset else SUBWORD_IDS
+    assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, subword_ids)
     return dataclasses.replace(model, vocab_size=assumed)

@@ -1,4 +1,7 @@
-"""Merges the sources of a config: a command's defaults, files, layers and arguments."""
+"""Merges the sources of a config: a command's defaults, files, layers and arguments.
+
+Each source is a flat mapping from keys to values, as `given.py` reads it. Later sources win.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ def merged(sources: Sequence[Mapping[str, Any]]) -> Given:
                 given[key] = value.after(key, given[key])
             elif value != MISSING or key not in given:
                 given[key] = value
+    # Drop a section's `???` once any source has given one of its settings.
     filled = {key.partition(".")[0] for key in given if "." in key}
     return {key: value for key, value in given.items() if key not in filled or key not in sections()}
 
@@ -32,7 +36,7 @@ def from_arguments(arguments: Iterable[str]) -> Given:
 
 
 def with_whole_values(given: Given, defaults: Mapping[str, Any] | None = None) -> Given:
-    """Return merged settings in which changes of entries that no source has are applied to the defaults."""
+    """Apply the `EntryChanges` that are left after merging to the defaults, since no source had their setting."""
     whole = dict(given)
     for key, value in given.items():
         if isinstance(value, EntryChanges):
@@ -41,19 +45,19 @@ def with_whole_values(given: Given, defaults: Mapping[str, Any] | None = None) -
 
 
 def displaced(sources: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> set[str]:
-    """Return the keys of earlier sources that later ones take the place of: a preset, or epochs.
+    """Return the keys that a later source cancels: naming a model cancels a preset, and naming steps cancels epochs.
 
     Args:
         sources: as they are written.
         values: their merged settings, with references replaced.
     """
     models = {key for key in _MODELS if str(values.get(key) or "").strip().lower() not in ("", *NOTHING)}
-    found: set[str] = set()
+    cancelled: set[str] = set()
     for source in sources:
         named = {key for key, value in source.items() if value != MISSING}
         if models & named:
-            found.add("model.preset")
+            cancelled.add("model.preset")
         if "train.steps" in named and "train.epochs" not in named:
-            found |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}
-        found -= named
-    return found
+            cancelled |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}
+        cancelled -= named
+    return cancelled

@@ -1,4 +1,8 @@
-"""What an invitation or a checkpoint says about the pretrained model of its run, for machines that do not have it."""
+"""Recovers a pretrained model's sizes and hashes on a machine that cannot reach the model's files.
+
+A site that was invited to a run finds them in the invitation's *roster*, the list of the run's first participants. A
+resumed full fine-tuning finds them in its checkpoint. `pretrained.py` uses these in place of the files.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +49,10 @@ def pretrained_settings(model: ModelConfig) -> Given:
 def invited_model(config: RunConfig) -> Given:
     """Return the settings of the model in the config's invitation; none if it has none."""
     settings = ticket_settings(config)
-    found = {key: settings[key] for key in _decided({}) if key in settings}
-    if not found:
+    invited = {key: settings[key] for key in _decided({}) if key in settings}
+    if not invited:
         return {}
-    return found | {"model.revision": found.get("model.revision") or config.model.revision}
+    return invited | {"model.revision": invited.get("model.revision") or config.model.revision}
 
 
 def resumed_model(config: RunConfig) -> Given:
@@ -70,5 +74,6 @@ def resumed_model(config: RunConfig) -> Given:
 
 
 def _decided(model: dict[str, Any]) -> Given:
+    """Return, by key, the settings that a model's files decide, with defaults for those that `model` lacks."""
     defaults = dataclasses.asdict(ModelConfig())
     return {f"model.{name}": model.get(name, value) for name, value in defaults.items() if name not in CHOSEN}

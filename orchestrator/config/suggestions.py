@@ -1,4 +1,6 @@
-"""Finds what a user meant by an unknown name.
+"""Writes the error for an unknown setting, with a guess at what the user meant.
+
+The guess is a renamed setting, the same name in another section, another trainer's name for it, or a similar spelling.
 
 `_NAMES` has the names of other trainers: transformers, TRL, peft, axolotl, nanoGPT, Megatron, DeepSpeed.
 """
@@ -136,9 +138,10 @@ def unknown_setting(key: str) -> str:
         return f"Unknown setting {quoted(key)}. {advice}"
     if name in OTHER_MEANINGS:
         return f"Unknown setting {quoted(key)}. {OTHER_MEANINGS[name]}."
-    same = [known for known in user_settings() if known.endswith(f".{name}") and "[" not in known]
-    same = [] if name in _AMBIGUOUS and section in sections() else same
-    nearest = max(same, key=lambda known: SequenceMatcher(None, known, key.lower()).ratio(), default=None)
+    namesakes = [known for known in user_settings() if known.endswith(f".{name}") and "[" not in known]
+    namesakes = [] if name in _AMBIGUOUS and section in sections() else namesakes
+    nearest = max(namesakes, key=lambda known: SequenceMatcher(None, known, key.lower()).ratio(), default=None)
+    # A misspelled section explains the key better than another trainer's name does.
     has_typo = nearest and SequenceMatcher(None, nearest.partition(".")[0], section.lower()).ratio() > 0.7
     meant = nearest if has_typo else OTHER_NAMES.get(name) or nearest or _most_similar(key)
     if not section and name in sections():
@@ -156,7 +159,7 @@ def _most_similar(key: str) -> str | None:
     """Return the setting or section whose name is like `key`, word by word, or None if there is none."""
 
     def similarity(known: str) -> float:
-        words = [re.split(r"[._-]", one) for one in (key.lower(), known)]
+        words = [re.split(r"[._-]", name) for name in (key.lower(), known)]
         if len(words[0]) != len(words[1]):
             return float("".join(words[0]) == "".join(words[1]))
         return min(SequenceMatcher(None, *pair).ratio() for pair in zip(*words, strict=True))

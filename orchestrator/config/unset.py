@@ -1,4 +1,4 @@
-"""The settings that a training command chooses from its hardware, unless its user has set them.
+"""Lists the settings that a training command may choose from its hardware, because the user has left them unset.
 
 A loaded config has their plain defaults, which suit CPUs, and `checkpoint.unset` lists them. The driver chooses after
 it has found the run's store, so a repeated command finds the same folder on any cluster. The intervals of saves follow
@@ -28,7 +28,7 @@ OF_THE_LAYOUT = (STAGES, REPLICAS, *OF_THE_SPLIT, MODEL_SHARE)
 
 
 def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> list[str]:
-    """Return the keys of these settings. `given` has those that the user has set."""
+    """Return the keys that the driver may choose. `given` has the keys that the user has set."""
     site = config.site
     if command not in ("train", "simulate") or not (site.trains and site.chooses_start):
         return []
@@ -45,7 +45,7 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
     has_strangers = is_open or config.consensus.liars  # a lying leader could stop all saves
     if site.starts_all and not (has_strangers or config.faults or config.churn):  # a scenario has to be repeatable
         keys.append(SNAPSHOT_INTERVAL)
-        if not config.train.max_spike_rollbacks:  # what those skip depends on the commits that have a checkpoint
+        if not config.train.max_spike_rollbacks:  # what a rollback skips depends on which commits have a checkpoint
             keys.append(CHECKPOINT_INTERVAL)
     if command == "train" and site.starts_all and not is_open and _has_any_layout(config, given):
         keys += OF_THE_LAYOUT
@@ -57,13 +57,19 @@ def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> l
 
 
 def _has_any_split(config: RunConfig, given: Collection[str]) -> bool:
-    """Whether a config that names its stages says nothing about ranks. One that names both is taken as it is."""
+    """Return whether the driver may choose how a stage is split over ranks, when the stages are fixed.
+
+    A config that names both stages and ranks is taken as it is.
+    """
     names_ranks = any(f"local.{name}" in given for name in SPLITS) or config.local.overrides
     return not names_ranks and kind_of_run(config).has_equal_founders(config) and config.ray.address != SLURM
 
 
 def _has_any_layout(config: RunConfig, given: Collection[str]) -> bool:
-    """Whether no setting names a stage or depends on where the stages end. Slurm's nodes get their Ray only later."""
+    """Return whether the driver may choose the stages: no setting names one, or depends on where they end.
+
+    It never may in a Slurm job, whose nodes get their Ray cluster only later.
+    """
     layout = config.layout
     names_stages = STAGES in given or (MODEL_SHARE in given and layout.max_model_share < 1)
     has_parts = layout.layers_per_stage or layout.spares

@@ -45,8 +45,8 @@ def typed(given: Given) -> RunConfig:
     try:
         return _Validated.model_validate({"config": nested_sections(values)}).config
     except ValidationError as error:
-        found = error.errors(include_url=False, include_context=False)
-        messages = (_message(mistake["loc"][1:], mistake["input"]) for mistake in found)
+        mistakes = error.errors(include_url=False, include_context=False)
+        messages = (_message(mistake["loc"][1:], mistake["input"]) for mistake in mistakes)
         raise ConfigError("\n".join(dict.fromkeys(messages))) from None
 
 

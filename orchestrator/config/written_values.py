@@ -1,4 +1,8 @@
-"""Values as people write them: `1e4` steps, `None` or `$HOME` for a folder."""
+"""Interprets values as people write them: `1e4` steps, `None` for no folder, or `$HOME` in a path.
+
+`validation.typed` passes every value through `meant_value` before pydantic checks its type. What could mean two things,
+such as `10.000`, is refused.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ PATHS = frozenset(
     }
 )
 _URLS = ("checkpoint.url", "checkpoint.resume", "data.source", "data.tokenizer", "mesh.rendezvous", "public.page")
-"""Those that are opened as URLs."""
+"""The settings of `PATHS` that are opened as URLs."""
 LISTS_OF_PATHS = ("data.ordinary", "telemetry.eval_tasks")
 NOTHING = ("none", "null", "nil", "undefined", "false", "no", "off")
 SOMETHING = ("true", "yes", "on")
 IN_THOUSANDS = ("model.rope_theta", "data.mix[].weight")
-"""Like the settings with a unit, these are often 1,000 or more."""
+"""Settings that are often 1,000 or more, like those with a unit, so that a point could separate thousands."""
 
 
 def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
@@ -67,7 +71,7 @@ def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
 
 def _meant_entry(key: str, entry: Any, *, is_own: bool) -> Any:
     if isinstance(entry, dict):
-        return {name: meant_value(f"{key}[].{name}", one, is_own=is_own) for name, one in entry.items()}
+        return {name: meant_value(f"{key}[].{name}", inner, is_own=is_own) for name, inner in entry.items()}
     if key in LISTS_OF_PATHS and isinstance(entry, str) and is_own and not isinstance(entry, Verbatim):
         return _meant_path(entry, key)
     return entry
@@ -76,9 +80,10 @@ def _meant_entry(key: str, entry: Any, *, is_own: bool) -> Any:
 def written_paths(given: Mapping[str, Any]) -> Iterator[str]:
     """Yield the paths and URLs in settings by key. Some may be names, such as that of a model on the Hub."""
     for key, value in given.items():
-        for entry in value if isinstance(value, list) else [value]:
+        entries = value if isinstance(value, list) else [value]
+        for entry in entries:
             if isinstance(entry, dict):
-                yield from written_paths({f"{key}[].{name}": one for name, one in entry.items()})
+                yield from written_paths({f"{key}[].{name}": inner for name, inner in entry.items()})
             elif isinstance(entry, str) and (key in PATHS or key in LISTS_OF_PATHS):
                 yield file_url_path(entry)
 
@@ -104,6 +109,7 @@ def whole_number(key: str, text: str) -> int | str:
 
 
 def _path(setting: Setting, text: str) -> str:
+    """Interpret the value of a path setting. A word such as `none` empties it, where the setting may be empty."""
     word = text.strip().lower()
     if word in NOTHING and (setting.key == "data.source" or not setting.default):
         return NO_CORPUS if setting.key == "data.source" else ""

@@ -63,15 +63,20 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
         return super().compose_node(parent, index)
 
     def construct_document(self, node: Any) -> Any:
+        """Refuse a document that would be too large or too deep with its aliases expanded, then construct it."""
         pending = [(node, 0)]
         values = 0
         characters = 0
         while pending:
-            one, depth = pending.pop()
-            if isinstance(one, yaml.ScalarNode):
-                characters += len(one.value)
+            current, depth = pending.pop()
+            if isinstance(current, yaml.ScalarNode):
+                characters += len(current.value)
             else:
-                inner = one.value if isinstance(one, yaml.SequenceNode) else list(chain.from_iterable(one.value))
+                inner = (
+                    current.value
+                    if isinstance(current, yaml.SequenceNode)
+                    else list(chain.from_iterable(current.value))
+                )
                 pending += [(child, depth + 1) for child in inner]
                 values += len(inner)
             if depth > MAX_DEPTH:
@@ -91,6 +96,7 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
         return mapping
 
     def construct_text(self, node: Any) -> str:
+        """Return a scalar as text, marked as `Unquoted` unless quotes, a block style or `!!str` make it a string."""
         text: str = self.construct_scalar(node)
         is_tagged_as_text = node.tag == _TEXT_TAG and self.resolve(yaml.ScalarNode, text, (True, False)) != _TEXT_TAG
         return text if node.style or is_tagged_as_text else Unquoted(text)
@@ -157,6 +163,7 @@ def read_config_file(path: str) -> dict[str, Any]:
 
 
 def _reason(text: str | bytes, error: yaml.MarkedYAMLError) -> str:
+    """Turn PyYAML's error into a phrase with the line number, and with advice for common mistakes."""
     lines = (text if isinstance(text, str) else text.decode(errors="replace")).splitlines()
     marks = [mark.line for mark in (error.problem_mark, error.context_mark) if mark and mark.line < len(lines)]
     number = marks[0] if marks else 0  # what is missing at the end of the file belongs to the line where it began
@@ -173,7 +180,10 @@ def _reason(text: str | bytes, error: yaml.MarkedYAMLError) -> str:
 
 
 def check_slips(path: str) -> None:
-    """Raise ConfigError for the slip of the hand in a file that makes no sense. YAML often blames something else."""
+    """Raise ConfigError if a config file has a *slip*: a wrong indentation, or a missing colon or space.
+
+    Call it for a file that has turned out to make no sense. YAML's own error often blames something else.
+    """
     slip = ""
     file = Path(file_url_path(path)).expanduser()
     with contextlib.suppress(OSError, ValueError):
@@ -186,15 +196,17 @@ def _first_slip(text: str) -> str:
     """Return the line and the kind of the first slip at a known setting or section, or nothing."""
     known = {*sections(), *user_settings(), *(key.rpartition(".")[2] for key in user_settings())}
     section = ""
-    depth = None
-    inside = False
-    top = None
-    for number, line in enumerate(text.splitlines() if re.search("[:=\uff1a]", text) else (), start=1):
-        if not (found := _LINE.match(line)) or found[2] not in known:
+    depth = None  # the indentation of the previous setting in `section`
+    inside = False  # whether deeper lines continue the previous setting's value
+    top = None  # the indentation of the file's first known key
+    if not re.search("[:=\uff1a]", text):  # without any separator, even a full-width colon, this is no config
+        return ""
+    for number, line in enumerate(text.splitlines(), start=1):
+        if not (match := _LINE.match(line)) or match[2] not in known:
             continue
-        indent = len(found[1])
-        name = found[2]
-        rest = found[3]
+        indent = len(match[1])
+        name = match[2]
+        rest = match[3]
         top = indent if top is None else top
         if inside and indent > (top if depth is None else depth):
             continue

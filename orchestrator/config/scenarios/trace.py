@@ -46,7 +46,7 @@ def read_trace(path: Path) -> list[TraceLine]:
         if line.add == (line.node in present):
             problem = "is already present" if line.add else "is not present"
             raise ValueError(f"{path}, line {number}: {line.node} {problem}.")
-        present ^= {line.node}
+        present ^= {line.node}  # add or remove it
         lines.append(line)
     return sorted(lines, key=lambda line: line.second)
 

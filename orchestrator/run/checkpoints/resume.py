@@ -208,9 +208,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     manifest, unusable = chosen_checkpoint(config, skip)
-    if config.train.earlier_rows and has_same_training_samples(
-        manifest, config
-    ):  # they may stem from a skipped checkpoint
+    # `earlier_rows` may have been read from a checkpoint that is skipped now, so read it again.
+    if config.train.earlier_rows and has_same_training_samples(manifest, config):
         config = with_rows_of(manifest, config)
     config = with_earlier_validation(with_trained_length(config, manifest), manifest)
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
