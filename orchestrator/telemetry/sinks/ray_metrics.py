@@ -138,8 +138,8 @@ class RayMetrics:
         self._set("tessera_last_commit_timestamp_seconds", self._committed_at)
         lost = sum(bool(vote.lost) for vote in status.votes)
         self._set("tessera_lost_votes", lost)
-        if status.votes:  # a decision needs more than half of them
-            self._set("tessera_spare_votes", len(status.votes) - lost - (len(status.votes) // 2 + 1))
+        if status.votes:
+            self._set("tessera_spare_votes", len(status.votes) - lost - status.quorum)
         self._set("tessera_view_mismatches", len(members_with_other_view(status)))
         self._set("tessera_beyond_cut", len(status.beyond))
         self._set("tessera_mesh_health", status.health)

@@ -272,7 +272,7 @@ def test_ray_metrics_have_tags(monkeypatch: pytest.MonkeyPatch) -> None:
     members = runs.participants(4, 2, dead=1)
     sink = ray_metrics.RayMetrics("run-x")
     votes = tuple(VoteStatus(member.name, member.name, 1, "dead" * (member.state == "dead")) for member in members)
-    sink.status(replace(runs.status(members, 0, 3), votes=votes))
+    sink.status(replace(runs.status(members, 0, 3), votes=votes, quorum=3))
     profile = StepProfile(seconds=4.0, forward=1.0, peers=2.0, flops=8e9, peak_flops=4e9, peak_memory=7)
     measured = {"profiles": {"ada": profile, "Zoë_Müller": profile}, "dropped_tokens": 5, "max_attention_logit": 12.5}
     records = [replace(record, **measured, metrics=(("size", 0.5),)) for record in runs.commits(3, members)]
@@ -294,6 +294,9 @@ def test_ray_metrics_have_tags(monkeypatch: pytest.MonkeyPatch) -> None:
     assert shares == {"forward": 0.25, "peers": 0.5, "idle": 0.25}
     assert (values["tessera_flops_per_second", ada], values["tessera_mfu", ada]) == (2e9, 0.5)
     assert (values["tessera_lost_votes", ""], values["tessera_spare_votes", ""]) == (1, 0)
+    seven = tuple(VoteStatus(name, name, 1, "") for name in "abcdefg")
+    sink.status(replace(runs.status(members, 0, 3), votes=seven, quorum=5))
+    assert values["tessera_spare_votes", ""] == 2, "a quorum that allows for a liar is more than a majority"
 
 
 def test_ray_metrics_do_nothing_without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
