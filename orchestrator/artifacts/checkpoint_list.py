@@ -1,4 +1,8 @@
-"""Lists the checkpoints in a store, and what is wrong with the unusable ones."""
+"""Carries out `tessera checkpoints`: lists the checkpoints in a store, and what is wrong with the unusable ones.
+
+A *sealed* checkpoint is encrypted, and opens only with enough of its *trustees*. Others can write to its store, so it
+is also checked against the proof that its run has really written it.
+"""
 
 from __future__ import annotations
 
@@ -41,17 +45,17 @@ _PRESENT_TERMS: Hook[Callable[[Store, Manifest], SealTerms]] = Hook("checkpoint"
 def show_rights(url: str, *, as_json: bool, console: Console) -> int:
     """Print what this machine may do in a store; return 0 if it can save sealed checkpoints, else 1."""
     store = Store.open(url)
-    found: dict[str, object]
+    result: dict[str, object]
     try:
         rights = probe_rights(store, "rights")
     except StoreError as error:
-        found = {"saves": False, "reason": str(error)}
+        result = {"saves": False, "reason": str(error)}
         text = f"This machine cannot save checkpoints there: {error}"
     else:
-        found = {"saves": True, **vars(rights)}
+        result = {"saves": True, **vars(rights)}
         text = f"This machine can save sealed checkpoints there. {rights.risk or 'It cannot overwrite or delete them.'}"
-    console.print(json.dumps(found) if as_json else text)
-    return 0 if found["saves"] else 1
+    console.print(json.dumps(result) if as_json else text)
+    return 0 if result["saves"] else 1
 
 
 def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console) -> int:
@@ -68,45 +72,46 @@ def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console)
     url = store_named(url)
     store = Store.open(url)
     doubt_about = Doubts(store, lambda: "")
-    found = [_with_proof(store, doubt_about, entry, verify) for entry in catalog(store, deep=verify)]
+    entries = [_with_proof(store, doubt_about, entry, verify) for entry in catalog(store, deep=verify)]
     if as_json:
-        sys.stdout.write(json.dumps([_as_json(one) for one in found], indent=1) + "\n")
+        sys.stdout.write(json.dumps([_as_json(checkpoint) for checkpoint in entries], indent=1) + "\n")
     else:
-        _print(found, url, verify, console)
-        newest = next((one.manifest for one in found if one.manifest is not None), None)
+        _print(entries, url, verify, console)
+        newest = next((checkpoint.manifest for checkpoint in entries if checkpoint.manifest is not None), None)
         if newest is not None and is_kept(store) and (elsewhere := missing_bytes(store, newest)):
             stages = ", ".join(map(str, elsewhere))
             console.print(f"Other members keep the data of stage {stages} of the newest one. It is not checked here.")
-    return 0 if any(one.state is CheckpointState.GOOD for one in found) else 1
+    return 0 if any(checkpoint.state is CheckpointState.GOOD for checkpoint in entries) else 1
 
 
-def _with_proof(store: Store, doubt_about: Doubt, found: CatalogEntry, verify: bool) -> CatalogEntry:
-    """Return a sealed checkpoint as damaged if its run does not name it: all its hashes may fit a forged manifest."""
-    if found.state is not CheckpointState.GOOD or found.manifest is None or found.manifest.seal is None:
-        return found
-    proofs = [(found.id.folder, PROOF), (run_folder(found.manifest.run), "")] if verify else []
+def _with_proof(store: Store, doubt_about: Doubt, entry: CatalogEntry, verify: bool) -> CatalogEntry:
+    """Mark a sealed checkpoint as damaged if its run does not vouch for it: a forged manifest has valid hashes too."""
+    if entry.state is not CheckpointState.GOOD or entry.manifest is None or entry.manifest.seal is None:
+        return entry
+    proofs = [(entry.id.folder, PROOF), (run_folder(entry.manifest.run), "")] if verify else []
     problems = [f"{path} does not match its hash." for place in proofs for path in changed_files(store, *place)]
-    if (doubt := doubt_about(found.manifest)) is not None:
+    if (doubt := doubt_about(entry.manifest)) is not None:
         problems.append(str(doubt))
-    return replace(found, state=CheckpointState.DAMAGED, problems=tuple(problems)) if problems else found
+    return replace(entry, state=CheckpointState.DAMAGED, problems=tuple(problems)) if problems else entry
 
 
-def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) -> None:
-    if not found:
+def _print(entries: list[CatalogEntry], url: str, verify: bool, console: Console) -> None:
+    if not entries:
         hint = f" {UPLOAD_HINT}" if uploaded_path(url) else ""
         console.print(f"No checkpoint found at {url}.{hint}")
         return
     table = Table(box=None, pad_edge=False)
     for name in ("commit", "state", "loss", "written, UTC", "stages", "size", "folder", "run"):
         table.add_column(name, justify="right" if name in ("commit", "loss", "size") else "left", no_wrap=name != "run")
-    for one in found:
-        state = Text(one.state.value, COLOURS[one.state])
-        table.add_row(str(one.id.commit), state, *_columns(one))
+    for entry in entries:
+        state = Text(entry.state.value, COLOURS[entry.state])
+        table.add_row(str(entry.id.commit), state, *_columns(entry))
     console.print(table)
-    for one in found:
-        for problem in [UNFINISHED.format(one.id.folder)] if one.state is CheckpointState.UNFINISHED else one.problems:
+    for entry in entries:
+        problems = [UNFINISHED.format(entry.id.folder)] if entry.state is CheckpointState.UNFINISHED else entry.problems
+        for problem in problems:
             console.print(problem)
-    good = next((one for one in found if one.state is CheckpointState.GOOD), None)
+    good = next((entry for entry in entries if entry.state is CheckpointState.GOOD), None)
     if good is None:
         console.print("None of them is usable.")
     else:
@@ -118,26 +123,26 @@ def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) 
             console.print(f"It is sealed, and opens only with {seal.needed}.")
 
 
-def _columns(one: CatalogEntry) -> tuple[str, ...]:
-    if one.manifest is None:
-        return "", "", "", "", one.id.folder, ""
-    when = datetime.fromtimestamp(one.manifest.created, UTC).strftime("%Y-%m-%d %H:%M")
-    parts = sorted({len(stage.parts) for stage in one.manifest.stages})
+def _columns(entry: CatalogEntry) -> tuple[str, ...]:
+    if entry.manifest is None:
+        return "", "", "", "", entry.id.folder, ""
+    when = datetime.fromtimestamp(entry.manifest.created, UTC).strftime("%Y-%m-%d %H:%M")
+    parts = sorted({len(stage.parts) for stage in entry.manifest.stages})
     span = str(parts[0]) if len(parts) == 1 else f"{parts[0]}-{parts[-1]}"
-    stages = f"{len(one.manifest.stages)} x {span}"
-    loss = "" if one.manifest.loss is None else f"{one.manifest.loss:.4f}"
-    return loss, when, stages, filesize.decimal(one.manifest.tensor_bytes), one.id.folder, one.manifest.run
+    stages = f"{len(entry.manifest.stages)} x {span}"
+    loss = "" if entry.manifest.loss is None else f"{entry.manifest.loss:.4f}"
+    return loss, when, stages, filesize.decimal(entry.manifest.tensor_bytes), entry.id.folder, entry.manifest.run
 
 
-def _as_json(one: CatalogEntry) -> dict[str, object]:
-    manifest = one.manifest
+def _as_json(entry: CatalogEntry) -> dict[str, object]:
+    manifest = entry.manifest
     described: dict[str, object] = {
-        "checkpoint": one.id.folder,
-        "timeline": one.id.timeline,
-        "history": one.id.timeline,
-        "commit": one.id.commit,
-        "state": one.state.value,
-        "problems": list(one.problems),
+        "checkpoint": entry.id.folder,
+        "timeline": entry.id.timeline,
+        "history": entry.id.timeline,
+        "commit": entry.id.commit,
+        "state": entry.state.value,
+        "problems": list(entry.problems),
     }
     if manifest is None:
         return described
@@ -153,6 +158,6 @@ def _as_json(one: CatalogEntry) -> dict[str, object]:
 
 
 def _with_both_names(layout: dict[str, object]) -> dict[str, object]:
-    """Programs may know the names of either checkpoint format."""
+    """Return the layout with each value under its old and its new name, since programs may know either format."""
     pairs = (("zero", "zero_stage"), ("devices", "local_data_parallel"))
-    return layout | {name: layout[has] for pair in pairs for has in pair if has in layout for name in pair}
+    return layout | {name: layout[present] for pair in pairs for present in pair if present in layout for name in pair}

@@ -1,4 +1,7 @@
-"""Earlier releases did not record which settings had come from the model's config.json."""
+"""Infers which settings of an old checkpoint came from the model's config.json, since old releases did not record it.
+
+A resume reads these from the config.json again, and does not inherit their stored values.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads the notices of a club that earlier releases have signed. The caller has verified the signature."""
+"""Reads the notices of a club that earlier releases have signed. The caller has verified the signature.
+
+A *club* is a group that trains and serves a model together. Its *notice* is the signed description of its current run,
+and a *charter* in it names the trustees who can open its checkpoints.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads the configs that users have written for earlier releases, and says what to write today."""
+"""Reads the configs that users have written for earlier releases, and says what to write today.
+
+`loading.load` makes one `OldSettings` for each config. It passes each source through `renamed` and the merged settings
+through `with_new_values`, and then prints the single `warning`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class OldSettings:
 
     def renamed(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the settings of one source with their new names."""
-        found: dict[str, Any] = {}
+        renamed: dict[str, Any] = {}
         self._retired |= {key: reason for key, reason in RETIRED.items() if key in given}
         if SUBSPACE in given:
             self._has_subspace = has_subspace(given)
@@ -38,8 +42,10 @@ class OldSettings:
             if key in RETIRED:
                 continue
             new = self._new_name(key)
-            found[new] = _REFERENCE.sub(lambda one: self._new_name(one[0]), value) if type(value) is str else value
-        return found
+            renamed[new] = (
+                _REFERENCE.sub(lambda match: self._new_name(match[0]), value) if type(value) is str else value
+            )
+        return renamed
 
     def _new_name(self, key: str) -> str:
         if key in NEW_NAMES:
@@ -47,34 +53,36 @@ class OldSettings:
         return NEW_NAMES.get(key, key)
 
     def with_new_values(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return all settings of a config, where values that are out of range today say the same in today's way."""
-        found = sending_all_channels(given) if self._has_subspace else dict(given)
-        if found != given:
+        """Translate old values that are out of range today, such as -1 for no commit, and return all settings."""
+        settings = sending_all_channels(given) if self._has_subspace else dict(given)
+        if settings != given:
             self._retired[SUBSPACE] = f"{RETIRED[SUBSPACE]}, so write codec.ratio=6, with which this run sends them all"
 
         def change(key: str, value: Any, instead: str = "") -> None:
-            self._changes[f"{key}={found.pop(key)}"] = f"{instead or key}={'' if value is None else value}"
-            found[instead or key] = value
+            self._changes[f"{key}={settings.pop(key)}"] = f"{instead or key}={'' if value is None else value}"
+            settings[instead or key] = value
 
         for key in ("checkpoint.resume_commit", "checkpoint.resume_timeline"):
-            if _number(found.get(key)) == -1:
+            if _number(settings.get(key)) == -1:
                 change(key, None)
         if not self.is_old:  # in any other config, the values below are mistakes
-            return found
-        if found.get("checkpoint.resume_commit") is None and found.get("checkpoint.resume_timeline") is not None:
+            return settings
+        if settings.get("checkpoint.resume_commit") is None and settings.get("checkpoint.resume_timeline") is not None:
             change("checkpoint.resume_timeline", None)
-        if _number(found.get("optimizer.max_grad_norm")) < 0:
+        if _number(settings.get("optimizer.max_grad_norm")) < 0:
             change("optimizer.max_grad_norm", 0)
-        if _number(found.get("layout.max_model_share")) > 1:
+        if _number(settings.get("layout.max_model_share")) > 1:
             change("layout.max_model_share", 1)
-        if _number(found.get("train.validation_microbatches")) == 0:
+        if _number(settings.get("train.validation_microbatches")) == 0:
             change("train.validation_microbatches", 0, "train.validate_every")
-        if _number(found.get("data.vocab_size")) < 257 and found.get("data.tokenizer") != "bpe":  # it has no effect
+        if (
+            _number(settings.get("data.vocab_size")) < 257 and settings.get("data.tokenizer") != "bpe"
+        ):  # it has no effect
             change("data.vocab_size", 257)
-        if "emulate.allow" not in found and any(_is_emulated(key, value) for key, value in found.items()):
-            found["emulate.allow"] = True
+        if "emulate.allow" not in settings and any(_is_emulated(key, value) for key, value in settings.items()):
+            settings["emulate.allow"] = True
             self.imply("emulate.allow=true, because `tessera train` emulated links too")
-        return found
+        return settings
 
     def imply(self, sentence: str) -> None:
         """Note a setting that the config did not need then, with the reason."""
@@ -84,7 +92,9 @@ class OldSettings:
     def warning(self) -> str:
         """Return one line with all that was translated; empty if nothing was."""
         changes = ", ".join(f"{old} -> {new}" for old, new in self._changes.items())
-        parts = [f"These settings of Tessera 0.1 still work, but are now written otherwise: {changes}."] * self.is_old
+        parts = []
+        if self.is_old:
+            parts.append(f"These settings of Tessera 0.1 still work, but are now written otherwise: {changes}.")
         if self._implied:
             parts.append(f"To train as then, this run has {'; and '.join(self._implied)}. Add that to the config.")
         parts += [f"Remove {key}, which is ignored: {reason}." for key, reason in sorted(self._retired.items())]

@@ -36,7 +36,10 @@ def completed_report(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a report.json with an empty value for each entry that its release did not write."""
     sections = {name: empty | stored.get(name, {}) for name, empty in _SECTIONS.items()}
     # Up to 0.13.0, only its sentence said that an incident had lasted until the end.
-    incidents = [{"cut_short": "the run ended before" in one["sentence"]} | one for one in stored.get("incidents", ())]
+    incidents = [
+        {"cut_short": "the run ended before" in incident["sentence"]} | incident
+        for incident in stored.get("incidents", ())
+    ]
     return {**_REPORT, **stored, **sections, "incidents": incidents}
 
 

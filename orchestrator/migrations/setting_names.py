@@ -39,26 +39,26 @@ RETIRED = {
 }
 """Key of a setting that is gone -> why nobody needs it. Stored configs and remembered commands still have it."""
 ONCE_DOCUMENTED = ("checkpoint.admission", "checkpoint.keepers")
-"""Values that a club resolves, but that earlier releases let its host write. She has to repeat her first config."""
+"""Values that a club resolves, but that earlier releases let its host write. A host must repeat its first config."""
 
 
 def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
     """Return the sections of a stored config with today's names."""
-    found: dict[str, dict[str, Any]] = {}
+    renamed: dict[str, dict[str, Any]] = {}
     for section, values in stored.items():
         for name, value in values.items():
             key = f"{section}.{name}"
             new_section, _, new_name = NEW_NAMES.get(key, key).partition(".")
-            found.setdefault(new_section, {})[new_name] = value
-    return found
+            renamed.setdefault(new_section, {})[new_name] = value
+    return renamed
 
 
 def with_old_names(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a config that also has each renamed setting under its old name, as reports up to 0.12.0 have it."""
-    found = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
+    extended = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
     for old, new in NEW_NAMES.items():
         section, name = old.split(".")
         new_section, new_name = new.split(".")
-        if section in found and new_name in found.get(new_section, {}):
-            found[section][name] = found[new_section][new_name]
-    return found
+        if section in extended and new_name in extended.get(new_section, {}):
+            extended[section][name] = extended[new_section][new_name]
+    return extended

@@ -33,7 +33,8 @@ _SHARED_AT_FIRST = {
     "checkpoint": "interval first_timeline resume_timeline resume_commit first_sample",
 }
 ALWAYS_HASHED = frozenset(f"{part}.{name}" for part, names in _SHARED_AT_FIRST.items() for name in names.split())
-"""The shared settings of ticket 1 and decisions file 2. Never add one."""
+"""The settings that ticket format 1 and decisions format 2 shared. They are hashed even at their defaults. Never add
+one, since that would change the hash of existing runs."""
 _IN_EVERY_CONFIG = frozenset(
     {"run_id", "model", "optimizer", "train", "data", "layout", "mesh", "emulate", "ray", "telemetry", "checkpoint"}
     | {"faults", "churn"}
@@ -63,27 +64,27 @@ def completed(stored: Mapping[str, Any], covers: Callable[[str], bool] = lambda 
         covers: whether the stored thing speaks of a setting at all. A ticket does not say how many threads to use.
     """
     meant = {key: copy.copy(value) for key, value in omitted().items() if "[]" not in key and covers(key)}
-    found = meant | {NEW_NAMES.get(key, key): value for key, value in stored.items()}
-    if has_subspace(found):
-        found = sending_all_channels(found)
-    return {key: value for key, value in found.items() if key not in RETIRED}
+    settings = meant | {NEW_NAMES.get(key, key): value for key, value in stored.items()}
+    if has_subspace(settings):
+        settings = sending_all_channels(settings)
+    return {key: value for key, value in settings.items() if key not in RETIRED}
 
 
 def completed_sections(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
     """Return stored settings by section, with the meaning of those that they leave out; see `completed`.
 
-    Nobody has left out those of `ALWAYS_HASHED` for their value: a ledger lacks them if they are not signed.
+    Those of `ALWAYS_HASHED` are not filled in. They were never omitted as defaults, but only where they are not signed.
     """
     flat = {f"{section}.{name}": value for section, values in stored.items() for name, value in values.items()}
-    found: dict[str, dict[str, Any]] = {section: {} for section in stored}
+    sections: dict[str, dict[str, Any]] = {section: {} for section in stored}
     for key, value in completed(flat, lambda key: key not in ALWAYS_HASHED).items():
         section, _, name = key.partition(".")
-        found.setdefault(section, {})[name] = value
-    return found
+        sections.setdefault(section, {})[name] = value
+    return sections
 
 
 def former_data_defaults(asked: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults of a host's data, given her club's first settings, if a release up to 0.12.0 has begun it.
+    """Return the defaults of a host's data, given the club's first settings, if a release up to 0.12.0 has begun it.
 
     Those have none about data, which may change with each version.
     """
@@ -94,7 +95,7 @@ def former_data_defaults(asked: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def as_hashed(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested settings without those that say no more than their omission would.
+    """Return nested settings as they are hashed: without those whose value is what an omission means anyway.
 
     So equal settings have one hash in all releases, and a run goes on with the signatures that it has.
     """
@@ -105,7 +106,7 @@ def as_hashed(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
             if section := as_hashed(value, f"{key}."):
                 kept[name] = section
         elif key not in omitted() or key in ALWAYS_HASHED or value != omitted()[key]:
-            kept[name] = [_entry(key, one) for one in value] if isinstance(value, list) else value
+            kept[name] = [_entry(key, entry) for entry in value] if isinstance(value, list) else value
     return kept
 
 

@@ -22,13 +22,13 @@ def has_subspace(settings: Mapping[str, Any]) -> bool:
 
 def sending_all_channels(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings with ratios at which `transform` replaces no channel at any boundary."""
-    found = dict(settings)
-    has_default_ratio = found.get("codec.name") == "transform" and "codec.ratio" not in found
-    if has_default_ratio or _narrows(found.get("codec.ratio")):
-        found["codec.ratio"] = float(FULL_WIDTH_RATIO)
-    if isinstance(overrides := found.get("codec.overrides"), list):
-        found["codec.overrides"] = [_widened(override) for override in overrides]
-    return found
+    widened = dict(settings)
+    has_default_ratio = widened.get("codec.name") == "transform" and "codec.ratio" not in widened
+    if has_default_ratio or _narrows(widened.get("codec.ratio")):
+        widened["codec.ratio"] = float(FULL_WIDTH_RATIO)
+    if isinstance(overrides := widened.get("codec.overrides"), list):
+        widened["codec.overrides"] = [_widened(override) for override in overrides]
+    return widened
 
 
 def _widened(override: Any) -> Any:

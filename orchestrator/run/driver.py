@@ -4,6 +4,9 @@ The participants train by themselves. The driver observes them and replaces lost
 it ends itself.
 
 `starting.py` makes the driver. This file reads in the order of a run: connect to Ray, launch, watch and end.
+
+A *site* is the participants that one command runs, and a *launch* is one start of all of them. `start` is the config
+with the exact checkpoint that a launch begins with. The *note* is the file by which other commands find the run.
 """
 
 from __future__ import annotations
@@ -252,7 +255,7 @@ class Driver:
     # The run, from the outermost loop to the launch
 
     def _train_on_any_nodes(self, start: RunConfig, claims: contextlib.ExitStack) -> str:
-        """Do what `_train` does, and start the run again whenever its supervisor finds that it cannot go on."""
+        """Call `_train`, and restart the run from a checkpoint whenever its supervisor finds that it cannot go on."""
         asked = self._config.checkpoint
         if not is_supervised(start, has_own_cluster=self._cluster is not None):
             return self._train(start, asked)
@@ -307,6 +310,7 @@ class Driver:
                 raise unusable or error from None  # there is no checkpoint before it
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
+        """Launch the participants or take them over, and watch them until the end. Return `finished` or `stopped`."""
         if self._living is None or config is not self._living.config:
             for feature in self._features:
                 config = feature.before_launch(config)
@@ -350,7 +354,7 @@ class Driver:
     def _participants(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
         """Launch this site's participants, or take over the living ones. Return how the run has begun."""
         living = self._living
-        if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
+        if living is None or config is not living.config:  # another config means a restart
             return self._launch(config, report)
         self._started.extend(living.participants)
         return living.genesis
@@ -371,7 +375,7 @@ class Driver:
                 self.telemetry.report(LaunchedRecomputing())
                 end_participants(self._started)
                 self._started.clear()
-                launches -= 1
+                launches -= 1  # no process has died
                 continue
             except DiedAtStartError as error:
                 why = str(error).rstrip(".")
@@ -424,7 +428,7 @@ class Driver:
     # The end
 
     def _end_early(self, config: RunConfig, monitor: RunMonitor, interrupt: KeyboardInterrupt) -> OnSignal:
-        """Act on a signal, or on a program's request to stop. Return what it has meant."""
+        """Act on a signal, or on a program's request to stop. Return how the site has ended."""
         is_request = isinstance(interrupt, StopRequestedError)
         if not is_request:
             INTERRUPTED.set()
@@ -447,7 +451,7 @@ class Driver:
         return OnSignal.STOP_RUN
 
     def _why_stopped(self) -> str:
-        """A guest that leaves does not stop the run."""
+        """Return the report's reason for a stop. A site that only leaves has not stopped the run for the others."""
         if why := self._kind.why_another_run_follows(self._config):
             return why
         if self._site.returns:
@@ -519,7 +523,8 @@ class Driver:
         console = self._console
         finished = outcome == "finished"
         if not telemetry.outcome_shown:
-            self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
+            line = f"{outcome}: {failure}" if failure else outcome
+            self._say(failure if failure.startswith(outcome) else line)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
         if not self._kind.shows_results:
@@ -536,7 +541,7 @@ class Driver:
             config, events, finished=finished, console=console, last_commit=last, continues=goes_on
         )
         if finished and is_kept and is_saved(config, events):
-            delete_snapshots(one.spec for one in self._started)
+            delete_snapshots(participant.spec for participant in self._started)
         if finished and is_kept and has_store(config) and self._site.chooses_start and not console.quiet:
             show_model_in_use(config, console)
         return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]

@@ -1,4 +1,8 @@
-"""Reads a checkpoint in format 1, which has old settings, another kind of fingerprint, and no tokenizer."""
+"""Reads a checkpoint in format 1, which has old settings, another kind of fingerprint, and no tokenizer.
+
+The first release wrote this format. A *fingerprint* is the hash that identifies a run's data. To tell whether a resume
+has the same data, this module computes the old hash again, exactly as that release did.
+"""
 
 from __future__ import annotations
 
@@ -88,13 +92,14 @@ def check_trained_tokenizer(manifest: Manifest, config: RunConfig, saved: Mappin
 
 def _unchanged_text(source: str) -> Iterator[bytes]:
     """Yield the documents of text files with their line ends and byte order marks, as that release read them."""
-    file_system, found = find_files(source)
-    for file in found:
+    file_system, files = find_files(source)
+    for file in files:
         with file_system.open(file.path, "rb", compression="infer") as stream:
             yield from text_documents(stream)
 
 
 def _of_corpus(data: DataConfig) -> str:
+    """Return the old hash of the tokenized corpus, from the cache if possible."""
     corpus = open_tokenised(data)
     key = (corpus.record.fingerprint, corpus.tokenizer.fingerprint)
     if key not in _computed:
@@ -103,6 +108,7 @@ def _of_corpus(data: DataConfig) -> str:
 
 
 def _of_tokens(documents: Iterable[bytes], tokenizer: Tokenizer) -> str:
+    """Hash the documents, the tokenizer and the resulting ids, as the first release did."""
     dtype = dtype_for(tokenizer.vocab_size)
     separator = b"" if tokenizer.separator is None else tokenizer.separator.to_bytes(dtype.itemsize, "little")
     content = RunningDigest()
@@ -115,4 +121,5 @@ def _of_tokens(documents: Iterable[bytes], tokenizer: Tokenizer) -> str:
 
 
 def _of_samples(corpus: str, seq_len: int, holdout: float) -> str:
+    """Return the old fingerprint: the hash of the corpus, combined with how it is cut into samples."""
     return digest(corpus, f"{seq_len} {float(holdout)!r}")

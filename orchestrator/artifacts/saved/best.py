@@ -1,4 +1,8 @@
-"""Finds the best checkpoint of a training run, which its newest manifest names."""
+"""Finds the best checkpoint of a training run, which its newest manifest names.
+
+*Best* means the lowest validation loss. A resumed run carries that record on only if its validation losses are
+comparable with the earlier ones, which needs the same data, samples and loss.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,11 @@ def best_checkpoint(
         return newest, []
     problem = "it is not in this folder. If the run has resumed from another folder, name that one."
     if id in checkpoint_ids(store):
-        found = inspect(store, id)
-        if found.manifest is None or found.state is not CheckpointState.GOOD:
-            problem = found.problems[0] if found.problems else f"it is {found.state.value}."
-        elif not (problem := str(doubt(found.manifest) or "")):
-            return found.manifest, []
+        entry = inspect(store, id)
+        if entry.manifest is None or entry.state is not CheckpointState.GOOD:
+            problem = entry.problems[0] if entry.problems else f"it is {entry.state.value}."
+        elif not (problem := str(doubt(entry.manifest) or "")):
+            return entry.manifest, []
     return newest, [CatalogEntry(id, CheckpointState.DAMAGED, None, (f"it is the best checkpoint, but {problem}",))]
 
 
@@ -57,29 +61,31 @@ def why_not_comparable(manifest: Manifest, config: RunConfig) -> str:
     saved = saved_settings(manifest)
     train = config.train
     changed = [name for name in VALIDATION_SETTINGS if saved.get("train", {}).get(name) != getattr(train, name)]
-    is_as_released = has_earlier_invitation(config)
-    if changed and saved and train.objective == "next-token" and not is_as_released:
+    has_old_rules = has_earlier_invitation(config)  # all sites must decide as the release that has invited them
+    if changed and saved and train.objective == "next-token" and not has_old_rules:
         before = validation_of(saved["train"])
         if (before.validation_samples, before.validation_seed) == (train.validation_samples, train.validation_seed):
             changed = []
     if changed:
         return f"another train.{changed[0]}"
     other = other_setting(manifest, config, (*MEASURE, *CODE))
-    if not (other or is_as_released):
+    if not (other or has_old_rules):
         other = other_context(manifest, config)
     return other and f"another {other}"
 
 
 def other_setting(manifest: Manifest, config: RunConfig, keys: Iterable[str]) -> str:
-    """Return the first of these settings that a checkpoint's run had otherwise, if any."""
+    """Return the first of these settings that differs from the checkpoint's run, or an empty string."""
     return changed_setting(shareable(saved_settings(manifest)), shareable(as_dict(config)), keys)
 
 
 def other_context(manifest: Manifest, config: RunConfig) -> str:
-    """Return a changed setting by which tokens see other text before them than in a checkpoint's run, if any."""
+    """Return a changed setting that alters which earlier text a token attends to, or an empty string."""
     saved = saved_settings(manifest)
     for section, name in (("train", "seq_len"), ("model", "mask_documents"), ("model", "separator_id")):
-        now = getattr(getattr(config, section), name)
-        if saved.get(section, {}).get(name, now) != now and (name != "separator_id" or config.model.mask_documents):
+        current = getattr(getattr(config, section), name)
+        if saved.get(section, {}).get(name, current) != current and (
+            name != "separator_id" or config.model.mask_documents
+        ):
             return f"{section}.{name}"
     return ""

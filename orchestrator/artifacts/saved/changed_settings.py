@@ -1,4 +1,9 @@
-"""Compares the settings of a run with those of the run that wrote the checkpoint from which it resumes."""
+"""Compares the settings of a run with those of the run that wrote the checkpoint from which it resumes.
+
+A resume calls `changed_settings`. A difference with which the saved parameters would not fit is refused. Any other one
+becomes a `SettingChanged` event, whose *meaning* tells the user how the training is affected. Throughout, `before` has
+the checkpoint's settings and `now` the run's, by section.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ EQUAL = (
     ("train", "seq_len"),
     ("model", "vocab_size"),
 )
-"""Without these, the parameters do not fit the model, or the samples that were trained are unknown."""
+"""The settings that must not change. Otherwise the parameters would not fit, or the trained samples be unknown."""
 SCHEDULE = "the learning rate follows the schedule of these settings from now on"
 JUMP = 1.5
 """The factor by which the learning rate may rise at a resume before a new warm-up is advised."""
@@ -103,7 +108,7 @@ MEANINGS = {
     ("optimizer", "schedule_start"): SCHEDULE,
     ("train", "seed"): "the samples come in another order, so some are repeated in this epoch and others left out",
 }
-"""What it means to resume with another value."""
+"""Setting -> what it means to resume with another value. A change with an empty text is not reported."""
 BOUNDARIES = {
     ("layout", "stages"),
     ("layout", "layers_per_stage"),
@@ -125,7 +130,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
 
     Raises ConfigError for a setting that must be the same.
     """
-    # folders may have moved
+    # `shareable` keeps only the last name of each path, so a folder that has moved is no change.
     before = shareable(saved_settings(manifest))
     now = shareable(as_dict(config))
     _check_frozen_weights(manifest, before.get("model", {}), config.model)
@@ -244,7 +249,10 @@ def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
 
 
 def _check_architecture(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
-    """The two implementations have other names for their parameters, and so may two versions of transformers."""
+    """Raise ConfigError if the model has other layers than the checkpoint.
+
+    The built-in decoder and transformers name their parameters differently, and so may two versions of transformers.
+    """
     old = parse_architecture(text) if (text := before.get("architecture")) else None
     if old and model.train_routers:  # a change of that setting has its own message
         old = old.with_trained_routers
@@ -264,7 +272,7 @@ def _check_architecture(manifest: Manifest, before: dict[str, Any], model: Model
 def _tensors(architecture: Architecture) -> object:
     """Return what decides the parameters, but for the vocabulary, which has its own message."""
     ends = (*architecture.first[1:], *architecture.last)
-    shapes = {one.alias: one.shape for one in ends if not one.alias.startswith("head.")}
+    shapes = {tensor.alias: tensor.shape for tensor in ends if not tensor.alias.startswith("head.")}
     return architecture.model_type, architecture.kinds, architecture.layers, shapes
 
 
@@ -292,7 +300,10 @@ def _edited_block(before: dict[str, Any], model: ModelConfig) -> Iterator[Settin
 
 
 def _check_codec_ends(manifest: Manifest, before: Settings, model: ModelConfig) -> None:
-    """The sender and the receiver of a custom codec are layers of the model, at the boundaries that it had."""
+    """Raise ConfigError if a custom codec's sender and receiver differ from those in the checkpoint.
+
+    They are layers of the model, with parameters for the boundaries that it had.
+    """
     text = before.get("model", {}).get("codec_ends")
     old = parse_codec_ends(text) if text else None
     new = model.ends
@@ -344,9 +355,8 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
     if section == "codec" and key in _WIRE and (key == "name" or before["codec"].get("name") == now["codec"]["name"]):
         return "what passes between the stages is compressed otherwise from now on, so the loss may change"
-    if key in ("source_hash", "outer_hash", "loss_hash") and not (
-        before[section][key] and now[section][key]
-    ):  # one is built in
+    # Without a hash, the old or the new part is built in, so its source has not been edited.
+    if key in ("source_hash", "outer_hash", "loss_hash") and not (before[section][key] and now[section][key]):
         return ""
     if key == "description":  # it follows from the other settings
         return ""
@@ -392,12 +402,14 @@ def _about_validation(old: TrainConfig, new: TrainConfig) -> str:
 
 
 def _transforms(settings: Settings) -> bool:
+    """Return whether any boundary has a codec with a compression ratio, such as `transform`."""
     codec = settings.get("codec", {})
-    names = (one.get("name") for one in (codec, *codec.get("overrides", ())))
+    names = (boundary.get("name") for boundary in (codec, *codec.get("overrides", ())))
     return any(codec_method(name).has_ratio for name in names if name)
 
 
 def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:
+    """Return the event for changed data, which names the first setting that explains the change."""
     sample = f"sample {first}" if first else "first sample"
     for key in ("mix", "source", "field", "holdout", "validation", "chat_template", "packing", "shuffle", "join_rows"):
         if key in before and before[key] != now[key]:

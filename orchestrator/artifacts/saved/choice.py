@@ -27,13 +27,13 @@ def choose_checkpoint(
         for id in checkpoint_ids(store)
         if id.commit == settings.resume_commit and settings.resume_timeline in (None, id.timeline)
     ]
-    found = [inspect(store, id) for id in wanted]
-    for one in found:
-        if one.state is CheckpointState.GOOD and one.manifest is not None:
-            return one.manifest, []
-    if found:
+    entries = [inspect(store, id) for id in wanted]
+    for entry in entries:
+        if entry.state is CheckpointState.GOOD and entry.manifest is not None:
+            return entry.manifest, []
+    if entries:
         raise NoCheckpointError(
-            f"the checkpoint of commit {settings.resume_commit} is unusable: {found[0].problems[0]}"
+            f"the checkpoint of commit {settings.resume_commit} is unusable: {entries[0].problems[0]}"
         )
     commits = ", ".join(str(commit) for commit in sorted({id.commit for id in checkpoint_ids(store)}))
     raise NoCheckpointError(

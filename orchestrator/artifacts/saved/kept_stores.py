@@ -1,4 +1,4 @@
-"""Lets a user name the checkpoints that this machine keeps as a member by the name of their run."""
+"""Lets a user name a store by its run, if this machine keeps that run's checkpoints on its own disk as a member."""
 
 from __future__ import annotations
 

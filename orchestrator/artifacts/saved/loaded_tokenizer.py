@@ -50,7 +50,9 @@ def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
         except DataError:
             continue  # the folder may have had any file of that name
     if data.tokenizer in ("bytes", "bpe"):
-        yield from (shards.tokenizer for one, _ in data.sources() if (shards := find_shards(one.source)) is not None)
+        yield from (
+            shards.tokenizer for entry, _ in data.sources() if (shards := find_shards(entry.source)) is not None
+        )
     else:
         try:
             yield chosen_tokenizer(data).parse()

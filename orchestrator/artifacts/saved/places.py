@@ -1,4 +1,9 @@
-"""Finds the files of a checkpoint's run again. People pass manifests on, so those have only the last name of a path."""
+"""Finds the data and model files of a checkpoint's run again, so that a resume need not name them.
+
+People pass checkpoints on, so a manifest *hides* each path, and keeps only `.../` and its last name. A starting run
+therefore writes the full paths, its *places*, to a private *note* on this machine. `with_places` restores them from
+that note, or else searches the working directory and the folders around the store.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,11 @@ _CONTENTS = ("data.fingerprint", "model.pretrained_hash", "model.adapter_hash")
 def remember_places(config: RunConfig) -> None:
     """Note on this machine where a run has its files, under the hashes of their contents."""
     values = plain_settings(config)
-    places = {key: one for key, one in values.items() if not key.startswith(_OUTPUTS) and has_hidden(shareable(one))}
+    places = {
+        key: setting
+        for key, setting in values.items()
+        if not key.startswith(_OUTPUTS) and has_hidden(shareable(setting))
+    }
     if not places:
         return
     with contextlib.suppress(OSError, ValueError):  # without the note, a resume looks nearby, or asks
@@ -59,20 +68,22 @@ def nearby(stored: str, place: str) -> Iterator[str]:
 
 
 def _beside(stored: str, place: str) -> list[str]:
+    """Return the candidates for a stored path: in the working directory, in `place`, and in each folder above it."""
     folder = local_path(place)
     starts = [Path.cwd(), *(() if folder is None else (Path(folder).absolute(), *Path(folder).absolute().parents))]
     return list(dict.fromkeys(str(start / os.path.expanduser(stored.removeprefix(HIDDEN))) for start in starts))
 
 
 def _found(value: Any, noted: Any, store_url: str) -> Any:
+    """Replace each hidden path in a value by the first candidate that exists. `noted` is the note's same value."""
     if not has_hidden(value):
         return value
     if isinstance(value, Mapping):
         known = noted if isinstance(noted, Mapping) else {}
-        return {name: _found(one, known.get(name), store_url) for name, one in value.items()}
+        return {name: _found(inner, known.get(name), store_url) for name, inner in value.items()}
     if isinstance(value, list):
         entries = noted if isinstance(noted, list) and len(noted) == len(value) else [None] * len(value)
-        return [_found(one, entry, store_url) for one, entry in zip(value, entries, strict=True)]
+        return [_found(inner, entry, store_url) for inner, entry in zip(value, entries, strict=True)]
     places = _beside(value, store_url)
     if isinstance(noted, str) and shareable(noted) == value:
         # Ray unpacks the folder of each job in another place, so the path's end may be all that has stayed.
@@ -86,9 +97,9 @@ def _exists(place: str) -> bool:
 
 
 def _without_secrets(value: Any) -> Any:
-    """A list may have URLs with passwords beside its paths."""
+    """Keep only the local paths in a value, since a list may have URLs with passwords beside them."""
     if isinstance(value, Mapping):
-        return {name: _without_secrets(one) for name, one in value.items()}
+        return {name: _without_secrets(inner) for name, inner in value.items()}
     if isinstance(value, list):
         return list(map(_without_secrets, value))
     return value if has_hidden(shareable(value)) else None

@@ -15,7 +15,7 @@ from sharding.pretrained.hub import is_folder
 
 
 def remember_folder(model: ModelConfig) -> None:
-    """Note the folder of a pinned model. Where that fails, the user is asked for the folder when it is needed."""
+    """Note the model's folder under its hash, the *pin*. If that fails, the user is later asked for the folder."""
     if model.pretrained_hash and is_folder(model.pretrained):
         with contextlib.suppress(OSError, UnusableFolderError):
             note = _note(model.pretrained_hash)

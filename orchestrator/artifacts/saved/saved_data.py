@@ -1,4 +1,9 @@
-"""Compares the data of a run with those of the checkpoint that it resumes, and finds its next sample."""
+"""Compares the data of a run with those of the checkpoint that it resumes, and finds its next sample.
+
+A resume continues at the saved position only if it has the same training samples, and otherwise begins its data at
+sample 0. The comparison uses *fingerprints*, which hash the tokens, and how they are cut into samples and split for
+validation. A *row* is one training sequence, and the *holdout* is the fraction kept for validation.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +31,12 @@ def samples_per_step(train: dict[str, Any]) -> int:
 def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
     before = manifest.data_position.get("fingerprint")
-    now = config.data.fingerprint
-    if not before or not now or before == now or differs_only_by_columns(manifest, config):
+    current = config.data.fingerprint
+    if not before or not current or before == current or differs_only_by_columns(manifest, config):
         return True
     if format_1.has_opaque_fingerprint(manifest):
         return format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
-    return has_same_samples(str(before), now) and not has_other_tokens(manifest, config)
+    return has_same_samples(str(before), current) and not has_other_tokens(manifest, config)
 
 
 def saved_columns(manifest: Manifest) -> list[str]:
@@ -89,7 +94,10 @@ def saved_holdout(manifest: Manifest) -> float:
 
 
 def _holdout(data: dict[str, Any], fingerprint: str, length: int) -> float:
-    """A member without the corpus may lack `data.validation`, but the fingerprint of a single source shows it."""
+    """Return the fraction that is held out under these `data` settings.
+
+    A member without the corpus may lack `data.validation`, but the fingerprint of a single source shows it.
+    """
     is_bare = data.get("source") == NO_CORPUS and not data["mix"]
     has_validation = data["validation"] or (is_bare and not holds_out(fingerprint, length, data["holdout"]))
     return float(data["earlier_holdout"] if has_validation else data["holdout"])
@@ -99,8 +107,9 @@ def _has_same_weights(before: list[dict[str, Any]], now: list[dict[str, Any]]) -
     """Whether two mixes of the same corpora give each the same share. Folders may have moved, or got other names."""
     if len(before) < 2 and len(now) < 2:
         return True
-    names = [[str(one["source"]).rstrip("/").rpartition("/")[2] for one in mix] for mix in (before, now)]
-    shares = [shares_of([one["weight"] for one in mix]) for mix in (before, now)]
+    names = [[str(entry["source"]).rstrip("/").rpartition("/")[2] for entry in mix] for mix in (before, now)]
+    shares = [shares_of([entry["weight"] for entry in mix]) for mix in (before, now)]
+    # Compare by position, unless the same names only come in another order.
     if sorted(names[0]) != sorted(names[1]) or names[0] == names[1]:
         return shares[0] == shares[1]
     return sorted(zip(names[0], shares[0], strict=True)) == sorted(zip(names[1], shares[1], strict=True))
@@ -130,9 +139,14 @@ def validation_of(train: dict[str, Any]) -> TrainConfig:
 
 
 def has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
+    """Return whether the tokens themselves differ from the checkpoint's, and not only how they are cut or split."""
     before = str(manifest.data_position.get("fingerprint", ""))
-    now = config.data.fingerprint
-    if format_1.has_opaque_fingerprint(manifest) or not (before and now) or differs_only_by_columns(manifest, config):
+    current = config.data.fingerprint
+    if (
+        format_1.has_opaque_fingerprint(manifest)
+        or not (before and current)
+        or differs_only_by_columns(manifest, config)
+    ):
         return False
-    has_other_files = has_other_ids(before, now, config.data.tokenizer_hash) and not has_earlier_invitation(config)
-    return has_other_files or not has_same_tokens(before, now)
+    has_other_files = has_other_ids(before, current, config.data.tokenizer_hash) and not has_earlier_invitation(config)
+    return has_other_files or not has_same_tokens(before, current)

@@ -19,8 +19,8 @@ Settings = dict[str, dict[str, Any]]
 
 def saved_settings(manifest: Manifest) -> Settings:
     """Return the settings of the run that wrote a checkpoint, by today's names, if they can be read."""
-    found = copy.deepcopy(_parsed(manifest.config))
-    sections = found if isinstance(found, dict) else {}
+    parsed = copy.deepcopy(_parsed(manifest.config))
+    sections = parsed if isinstance(parsed, dict) else {}
     stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
     return completed_sections(format_1.with_meant_settings(manifest, stored)) if stored else {}
 
@@ -28,8 +28,8 @@ def saved_settings(manifest: Manifest) -> Settings:
 def saved_values(manifest: Manifest) -> dict[str, Any]:
     """Return the settings of a checkpoint that this release still has, by key."""
     saved = saved_settings(manifest)
-    found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
-    return {key: value for key, value in found.items() if key in config_fields()}
+    by_key = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
+    return {key: value for key, value in by_key.items() if key in config_fields()}
 
 
 @lru_cache(maxsize=16)

@@ -1,4 +1,9 @@
-"""The tokenizer beside the checkpoints: without it, nobody could use the model or train it with another corpus."""
+"""Saves a run's tokenizer beside its checkpoints. Without it, nobody could use the model or train it on other text.
+
+A run calls `save_tokenizer` when it claims its store. Small marker files, named by the fingerprint (hash) of the run's
+data, also record whether the model can chat. It can if it was trained on conversations. It cannot if its chat template
+is only *borrowed*: a base model was given the tokenizer of a chat model.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +54,12 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     wanted = {FILE: tokenizer.dump().encode()}
     if tokenizer.settings:
         wanted[SETTINGS_FILE] = json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True).encode()
-    found = stored_files(store, 0)
-    if found and found != wanted:
+    present = stored_files(store, 0)
+    if present and present != wanted:
         number = next(number for number in itertools.count(1) if not stored_files(store, number))
-        for name, content in found.items():
+        for name, content in present.items():
             store.put(_numbered(name, number), content)
-        store.delete(found.keys() - wanted.keys())
+        store.delete(present.keys() - wanted.keys())
     for name, content in wanted.items():
         store.put(name, content)
     if not config.model.is_pretrained and (pieces := sentencepiece_of(config.data, tokenizer)):
@@ -67,7 +72,7 @@ def sentencepiece_of(data: DataConfig, tokenizer: Tokenizer, store: Store | None
         return store.read(_sentencepiece_name(tokenizer), 0, MAX_BYTES)
     if data.tokenizer not in ("bytes", "bpe"):
         return sentencepiece_file(data.tokenizer, data.tokenizer_revision, tokenizer.dump())
-    places = (f"{one.source.rstrip('/')}/{FILE}" for one, _ in data.sources())
+    places = (f"{entry.source.rstrip('/')}/{FILE}" for entry, _ in data.sources())
     return next(filter(None, (sentencepiece_file(place, "", tokenizer.dump()) for place in places)), None)
 
 
@@ -81,7 +86,10 @@ def had_conversations(store: Store, data: DataConfig) -> bool:
 
 
 def resumes_a_chat_model(config: RunConfig, tokenizer: Tokenizer) -> bool:
-    """Whether a model has learned the template of another one's tokenizer in an earlier run. Raises StoreError."""
+    """Return whether the resumed model has learned this tokenizer's chat template in an earlier run.
+
+    This is asked only of a new model, or of a pretrained one with another model's tokenizer. Raises StoreError.
+    """
     if config.checkpoint.resumed is None or not tokenizer.settings.get("chat_template"):
         return False
     if config.model.is_pretrained and not _has_other_tokenizer(config):

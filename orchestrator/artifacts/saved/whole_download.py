@@ -22,11 +22,11 @@ def download_model(model: ModelConfig, console: Console | None = None) -> None:
     columns = BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn()
     bar = Progress("{task.description}", *columns, console=console or PlainConsole(stderr=True))
 
-    def show(now: Download) -> None:
+    def show(download: Download) -> None:
         if not bar.tasks:
-            bar.add_task("Downloading the model", total=now.total_bytes, completed=now.here_bytes)
+            bar.add_task("Downloading the model", total=download.total_bytes, completed=download.here_bytes)
             bar.start()
-        bar.update(bar.task_ids[0], completed=now.here_bytes)
+        bar.update(bar.task_ids[0], completed=download.here_bytes)
 
     try:
         ModelTensors(replace(model, pretrained_hash="")).fetch(stage_shapes(model, whole_stage(model)), show)

@@ -1,4 +1,8 @@
-"""How an export gets the keys of a checkpoint. A plain one has none, and an extension asks trustees for the others."""
+"""Declares how an export gets the keys of a checkpoint.
+
+A *plain* checkpoint needs none. A *sealed* one is encrypted, and enough of its *trustees* have to approve each export.
+The trustees' extension subclasses `Consent` to ask them. The base class here opens only what needs no approval.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ class Consent:
         return own_keys(store, manifest)
 
     def finish(self, form: str = "") -> None:
-        """The model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""
+        """Called once the model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""
 
 
 CONSENT: Hook[type[Consent]] = Hook("orchestrator", "asking", "TrusteeConsent")

@@ -1,4 +1,9 @@
-"""Tells the checkpoints of a store that its runs have written from those that a guest may have forged."""
+"""Tells the checkpoints of a store that its runs have written from those that a guest may have forged.
+
+Guests of a *sealed* (encrypted) run can write to its store, so valid hashes do not prove that a checkpoint is real. A
+*doubt* is a reason to suspect one. Choosing the newest checkpoint passes over those in doubt. An extension checks the
+proofs.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ def own_public_key() -> str:
 
 
 class Doubts:
-    """The `Doubt` about the checkpoints of one store. `user` is not asked about a store without sealed runs."""
+    """A `Doubt` for the checkpoints of one store. `user` returns the user's public key, needed only if sealed."""
 
     def __init__(self, store: Store, user: Callable[[], str]) -> None:
         self._store = store

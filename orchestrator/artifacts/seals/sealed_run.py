@@ -1,4 +1,9 @@
-"""Decides whether a run is sealed, and has the trustees' extension act for one that is."""
+"""Decides whether a run is sealed, and has the trustees' extension act for one that is.
+
+A *sealed* run encrypts its checkpoints, so that reading the store does not reveal the model. The keys are shared among
+*trustees*, of whom a *threshold* must agree to open a checkpoint. A driver *plays* the trustees whose keys are on its
+machine: it answers requests for them. Most functions here do nothing for a plain run, and otherwise call a hook.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +89,10 @@ def _sealed_by_default(config: RunConfig, resumed: Manifest | None) -> Checkpoin
 
 
 def chosen_threshold(manifest: Manifest) -> int:
-    """Return the threshold of a checkpoint if somebody has chosen it; 0 if it is the default, or there is none."""
+    """Return the threshold of a checkpoint if somebody has chosen it; 0 if it is the default, or there is none.
+
+    The default is a majority of the trustees, so any other value was chosen.
+    """
     terms = manifest.seal
     if terms is None:
         return 0
@@ -139,16 +147,17 @@ def readers(settings: CheckpointConfig) -> str:
 def plain_checkpoints(url: str) -> list[str]:
     """Return the folders of a store's checkpoints that are not sealed, the newest first. Raises StoreError."""
     store = Store.open(url)
-    found = []
-    for one in catalog(store):
-        if one.manifest is None:  # of an unfinished one, only the writers' names tell
+    folders = []
+    for entry in catalog(store):
+        if entry.manifest is None:  # of an unfinished one, only the writers' names tell
             is_plain = any(
-                not SEALED_FILE.search(path) for path in store.files(one.id.folder) if path.endswith(".distcp")
+                not SEALED_FILE.search(path) for path in store.files(entry.id.folder) if path.endswith(".distcp")
             )
         else:
-            is_plain = one.manifest.seal is None
-        found += [one.id.folder] * is_plain
-    return found
+            is_plain = entry.manifest.seal is None
+        if is_plain:
+            folders.append(entry.id.folder)
+    return folders
 
 
 def announce(config: RunConfig, genesis: Genesis | None) -> None:

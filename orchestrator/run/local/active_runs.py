@@ -1,4 +1,8 @@
-"""Notes about the runs of this machine: where `tessera status`, `stop` and `leave` find the Ray cluster of a run."""
+"""Lets commands such as `tessera status`, `stop` and `leave` find the runs of this machine.
+
+Each driver writes a *note*, a JSON file in the state directory with the address and the token of its Ray cluster, and
+deletes it at the end. A killed driver leaves its note behind, so a run counts as active only while its cluster answers.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ class ActiveRun:
 
     @classmethod
     def read(cls, path: Path) -> ActiveRun | None:
-        """Return the run of a note, None if the file is none: damaged, deleted, or of another version."""
+        """Read a note. Return None if the file is damaged, deleted, or of another version."""
         try:
             run = cls(**json.loads(path.read_bytes()))
             split_address(run.address)
@@ -132,7 +136,7 @@ def find_owner(run_id: str) -> Path:
 def _active_runs() -> list[ActiveRun]:
     """Return the runs whose Ray cluster is reachable, newest first.
 
-    Delete the notes of runs whose local cluster has ended. Any other one may be restarted under the run.
+    Delete the notes of runs whose local cluster has ended. Keep the others, since such a cluster may be restarted.
     """
     runs = []
     for path in note_files():

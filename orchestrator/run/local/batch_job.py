@@ -1,4 +1,8 @@
-"""What a run asks about the batch job on whose nodes it starts its Ray cluster. An extension answers for Slurm."""
+"""Tells a run about the batch job on whose nodes it starts its Ray cluster (`ray.address=slurm`).
+
+A scheduler may *requeue* a job, that is, end it and start it again later. The run then has to keep its id and resume.
+The core only declares the hooks, and the Slurm extension fills them.
+"""
 
 from __future__ import annotations
 

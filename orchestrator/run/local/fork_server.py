@@ -1,4 +1,7 @@
-"""Starts Python processes as forks of one that has done their imports. `fork_client.py` sends the requests.
+"""Starts Python processes quickly, as forks of a server that has done their slow imports already.
+
+A *client* (`fork_client.py`) connects over a Unix socket, and sends its arguments, environment and standard streams.
+The server forks, confirms with one byte, and later sends the fork's exit code.
 
 A fork is a process like any other: it has its own id, and can be stopped and killed. It ends with its client.
 """
@@ -22,7 +25,7 @@ POLL_S = 0.2
 """How soon a client learns that its fork has ended, where the system cannot tell the server."""
 REQUEST_TIMEOUT_S = 60.0
 TITLE_ROOM = " " * 200
-"""An argument for a server, because Ray writes the name of an actor over the command line of its process."""
+"""Padding for a server's command line, because Ray overwrites that line with the name of the actor."""
 
 
 class Request(TypedDict):
@@ -79,7 +82,10 @@ def _wait(files: list[Any], forks: Iterable[int]) -> list[Any]:
 
 
 def _fork(listener: socket.socket, waiting: dict[int, socket.socket]) -> Request | None:
-    """Take one request. If that fails, its client starts the process by itself."""
+    """Accept one request and fork. Return the request in the fork, and None in the server.
+
+    If anything fails, the connection is closed, and the client starts the process by itself.
+    """
     client, _ = listener.accept()
     client.settimeout(REQUEST_TIMEOUT_S)
     with contextlib.ExitStack() as stack:

@@ -1,6 +1,9 @@
 """Lets a local Ray fork its workers, so that all processes of a machine import their libraries only once.
 
 There are two servers, because control processes stay without torch. Both import while Ray starts.
+
+One server forks the *control* processes, such as MeshActors, and the other the shards. `local_cluster.py` starts them,
+and patches Ray's worker command to go through `fork_client.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ SHARD_MODULES = ("sharding.engine.engine", "torch.distributed.checkpoint")
 WORKER_COMMAND = "--python_worker_command="
 STOP_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 600
-"""Ray waits so long for a worker, in the place of its usual minute."""
+"""How long Ray waits for a worker, instead of its usual minute. A server may still be importing."""
 
 
 def can_fork() -> bool:
@@ -72,7 +75,7 @@ def stop_servers(servers: subprocess.Popen[bytes]) -> None:
 
 @contextlib.contextmanager
 def workers_forked(folder: str) -> Iterator[None]:
-    """A raylet that starts inside the block asks the servers in `folder` for its workers."""
+    """Patch Ray, so that a raylet which starts inside the block gets its workers from the servers in `folder`."""
     from ray._private import services
 
     start_process = services.start_ray_process
@@ -95,7 +98,7 @@ def preload_shard() -> None:
 
 
 def main() -> None:
-    """Be the server of control processes, and fork that of shards."""
+    """Fork into the two servers, and serve. In a forked worker, `serve` returns and the worker's file is run."""
     control, shard = (socket.socket(fileno=int(number)) for number in sys.argv[1:3])
     fork_server.preload(CONTROL_MODULES)
     own, other = (control, shard) if os.fork() else (shard, control)

@@ -1,4 +1,9 @@
-"""The one `tessera join` or `host` of a participant, as other commands find it. It has no Ray while it waits."""
+"""Ensures that only one `tessera join` or `host` runs for a participant, and lets other commands find it.
+
+Such a command may wait for hours without a Ray cluster, so `tessera status` cannot ask Ray about it. Instead, it holds
+a lock file in the participant's folder, and writes into it why it waits. Machines that share a home folder may not see
+each other's locks, so it also keeps a lease (`shared_home.py`).
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ LOCK = "join.lock"
 PLACE = "place.lock"
 """The note that says where the command runs, for machines and jobs that share a home folder."""
 TURN = "turn.lock"
+"""The marker by which commands take turns at acquiring the lock; see `in_turn`."""
 FURTHER_SEAT = "-seat"
 """With a number, it ends the name of a contributor's folder if another machine or job has the one without it."""
 IN_PART = "restored-in-part.lock"
@@ -35,7 +41,7 @@ class TakenElsewhereError(ConfigError):
 
 @dataclass(frozen=True)
 class RunningJoin:
-    """A command that works or waits."""
+    """A running `tessera join` or `host`, which either works or waits."""
 
     folder: Path
     process: str
@@ -46,7 +52,7 @@ class RunningJoin:
 
     @property
     def sentence(self) -> str:
-        """Say what it does."""
+        """The sentence that tells the user who has the folder, and why that command waits."""
         machine = "This machine" if self.elsewhere is None else f"The {self.elsewhere}"
         who = f"{machine} is {self.folder.name} in run {self.folder.parent.name} (process {self.process})"
         return f"{who}, and waits: {self.why_waiting}." if self.why_waiting else f"{who}."
@@ -82,18 +88,18 @@ def own_folders(run_id: str) -> list[Path]:
 
 def waiting_joins(run_id: str) -> list[RunningJoin]:
     """Return the commands that wait to work for a run, or for any run if the id is empty."""
-    return [one for one in present_joins(run_id) if one.why_waiting]
+    return [join for join in present_joins(run_id) if join.why_waiting]
 
 
 def present_joins(run_id: str) -> list[RunningJoin]:
-    """Return all commands of a run, or of any run. A pause counts from `tessera pause` on."""
-    found = []
+    """Return all running commands of a run, or of any run. One counts as waiting as soon as it is told to pause."""
+    joins = []
     for folder in joined_folders(run_id):
-        if (one := running_join(folder) or _starting_again(folder)) is not None:
-            is_pausing = not one.why_waiting and (folder / PAUSE).exists()
+        if (join := running_join(folder) or _starting_again(folder)) is not None:
+            is_pausing = not join.why_waiting and (folder / PAUSE).exists()
             why = f"{PAUSED}. It first finishes the work that the run needs from it"
-            found.append(replace(one, why_waiting=why) if is_pausing else one)
-    return found
+            joins.append(replace(join, why_waiting=why) if is_pausing else join)
+    return joins
 
 
 def seat_here(run_id: str, name: str) -> str:
@@ -107,7 +113,7 @@ def seat_here(run_id: str, name: str) -> str:
 
 
 def _starting_again(folder: Path) -> RunningJoin | None:
-    """Return a command that replaces its process, as for a switch or a limit. It has no lock meanwhile."""
+    """Find a command that is replacing its own process, as after a switch or a limit, and so holds no lock."""
     with contextlib.suppress(OSError, ValueError, psutil.Error):
         number = (folder / LOCK).read_text().partition(" ")[0]
         process = psutil.Process(int(number))
@@ -120,7 +126,11 @@ def _starting_again(folder: Path) -> RunningJoin | None:
 
 @contextlib.contextmanager
 def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str], None]]:
-    """Be the command of a participant; yield a function that notes why it waits. Raises ConfigError if another runs."""
+    """Hold the lock of a participant's folder, and yield a function that notes why this command waits.
+
+    `by_user` is False when the command has restarted itself, so that the user's request to leave stays. Raises
+    ConfigError if another command has the folder.
+    """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(folder / LOCK)
 
@@ -135,7 +145,8 @@ def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str],
                     raise _refusal(other)
             held.callback(lock.release)
             held.enter_context(leased(folder / PLACE))
-            for name in (LEAVE, LEFT_FOR_LIMIT, DISMISSED, IN_PART) if by_user else (LEFT_FOR_LIMIT, DISMISSED):
+            old_marks = (LEAVE, LEFT_FOR_LIMIT, DISMISSED, IN_PART) if by_user else (LEFT_FOR_LIMIT, DISMISSED)
+            for name in old_marks:
                 (folder / name).unlink(missing_ok=True)
             note("")
         yield note

@@ -1,9 +1,10 @@
-"""A local Ray cluster for one run, and the process that owns it.
+"""Starts a local Ray cluster for one run, inside a separate owner process, so that it can outlive the driver.
 
-That process runs in its own session, so Ctrl+C in the terminal reaches only the driver. It starts Ray, prints the
-address, and waits for its standard input to close. The driver writes `end` when it is done. If the driver dies,
-standard input closes without it: the cluster then stays until the last participant has ended. Ray's processes do not
-get a scheduler's signals, so that a run can write its last checkpoint when all its processes are signalled.
+`LocalCluster` is the driver's handle, and `main` is the owner process. The owner runs in its own session, so Ctrl+C
+in the terminal reaches only the driver. It starts Ray, prints the address, and waits for its standard input to close.
+The driver writes `end` when it is done. If the driver dies, standard input closes without it: the cluster then stays
+until the last participant has ended. Ray's processes do not get a scheduler's signals, so that a run can write its last
+checkpoint when all its processes are signalled.
 
     python -m orchestrator.run.local.local_cluster \\
         '{"dashboard": false, "object_store_mb": 99, "temp": "/tmp/x", "terminal": 2}'
@@ -54,7 +55,7 @@ START_TIMEOUT_S = 600.0
 """`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
 KEPT_S = 20.0
-"""How long a driver leaves its cluster to a command that still keeps it."""
+"""How long a driver waits, before it ends its cluster, for a command that has called `keep_local_cluster`."""
 SHUT_DOWN_S = 600.0
 """The least that a cluster without a driver waits for the last checkpoint after SIGTERM, unless it is killed."""
 MAX_ERROR_BYTES = 100_000
@@ -177,7 +178,7 @@ def has_this_project(address: str) -> bool:
 
 
 def keep_local_cluster(address: str) -> None:
-    """Keep a `LocalCluster` for as long as this process is connected to it; for `KEPT_S` if its own driver lives.
+    """Keep a `LocalCluster` alive while this process is connected; only for `KEPT_S` if its own driver lives.
 
     It would end with its last participant, and Ray ends any process that calls a cluster which is gone.
     """
@@ -241,7 +242,7 @@ def gpu_count() -> int | None:
     if amd := amd_cards():
         return len(amd)
     driver = find_driver()
-    if driver is not None and driver.slices:  # Ray counts only whole cards
+    if driver is not None and driver.slices:  # Ray counts only whole GPUs, not MIG slices
         return len(driver.visible_cards())
     return None
 
@@ -289,7 +290,7 @@ def main() -> None:
     sys.stdout.flush()
     node = leave_cluster()
     _note_sigterm(terminated)
-    if sys.stdin.readline().strip() != "end":
+    if sys.stdin.readline().strip() != "end":  # the driver has died or detached, and its participants go on
         with contextlib.suppress(OSError):  # the terminal may be closed
             os.write(options["terminal"], DRIVER_ENDED.encode())
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
@@ -306,7 +307,7 @@ def main() -> None:
 
 
 def _agent_on_a_free_port() -> contextlib.AbstractContextManager[object]:
-    """`ray.init` gives the agent that starts jobs a fixed port, which another Ray on this machine may have."""
+    """Patch Ray to give its job agent a free port. Another Ray on this machine may have the usual, fixed one."""
     from ray._private import parameter
 
     return mock.patch.object(parameter, "RayParams", partial(parameter.RayParams, dashboard_agent_listen_port=0))
@@ -314,12 +315,12 @@ def _agent_on_a_free_port() -> contextlib.AbstractContextManager[object]:
 
 def ray_processes(temp: str) -> list[psutil.Process]:
     """Return the processes of the Ray node that this process has started in the folder `temp`, with their workers."""
-    found = []
+    processes = []
     for child in psutil.Process().children():
         with contextlib.suppress(psutil.Error):
             if any(temp in word for word in child.cmdline()):
-                found += [child, *child.children(recursive=True)]
-    return found
+                processes += [child, *child.children(recursive=True)]
+    return processes
 
 
 def kill_processes(processes: list[psutil.Process]) -> None:
@@ -357,7 +358,8 @@ def _wait_for_participants(terminated: threading.Event) -> None:
     while time.monotonic() < deadline:
         time.sleep(0.5)
         with contextlib.suppress(ray.exceptions.RayError, ValueError):  # an actor has ended since it was listed
-            names = [one["name"] for one in list_named_actors(all_namespaces=True) if one["namespace"] == "tessera"]
+            named = list_named_actors(all_namespaces=True)
+            names = [actor["name"] for actor in named if actor["namespace"] == "tessera"]
             if not names and (terminated.is_set() or not _is_kept()):
                 return
             if terminated.is_set() and deadline == math.inf:

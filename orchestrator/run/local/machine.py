@@ -1,4 +1,4 @@
-"""What tells this machine from others, and which of its folders they may share."""
+"""Identifies this machine, and tells whether a folder is on a network file system that others may share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds the run of a command whose driver has died. Ray reads its token on import, so this does not import Ray."""
+"""Finds the run of a command whose driver has died, so that repeating the command attaches to it (`attach.py`).
+
+Each driver stores hashes of its settings in its *note* (`active_runs.py`), and holds a lock beside it. A note with a
+free lock and a Ray cluster that answers is an *orphan*. Ray reads its token on import, and the note has that token, so
+this module must not import Ray.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,8 @@ def command_settings(config: RunConfig) -> dict[str, str]:
             continue
         for name, value in values.items():
             key = f"{section}.{name}"
-            is_stored = bool(named) and key not in named  # the first start may not have had a checkpoint yet
+            # Ignore what a command has inherited from a checkpoint: the first start may not have had one yet.
+            is_stored = bool(named) and key not in named
             text = "" if is_stored else json.dumps(value, sort_keys=True, default=str)
             hashes[key] = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
     return hashes
@@ -40,8 +46,8 @@ def command_settings(config: RunConfig) -> dict[str, str]:
 
 def differing_settings(note: ActiveRun, config: RunConfig) -> list[str]:
     """Return the settings in which a command differs from the one that has left a note."""
-    given = command_settings(config)
-    return [key for key, value in note.settings.items() if given.get(key) != value]
+    current = command_settings(config)
+    return [key for key, value in note.settings.items() if current.get(key) != value]
 
 
 def orphaned_run(config: RunConfig) -> ActiveRun | None:

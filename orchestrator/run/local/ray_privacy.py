@@ -28,7 +28,7 @@ def private_environment(home: Path) -> dict[str, str]:
 
 @contextlib.contextmanager
 def private_api_server(home: Path) -> Iterator[None]:
-    """Ray's head nodes that this process starts inside the block send nothing to other machines.
+    """Patch Ray, so that head nodes which start inside the block send nothing to other machines.
 
     Without a dashboard, the API server only collects statistics, so it is not started. With one, it alone gets `home`:
     workers need the user's home for their state and for the credentials of stores.

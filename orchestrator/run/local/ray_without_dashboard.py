@@ -1,4 +1,8 @@
-"""Leaves out the parts of Ray that only its dashboard needs. They delay each start, and then poll all the time."""
+"""Leaves out the parts of Ray that only its dashboard needs. They delay each start, and then poll all the time.
+
+`local_cluster.py` uses this when it starts Ray without a dashboard. Environment variables slow Ray's timers down, and
+patches keep helper processes from starting. A *raylet* is Ray's daemon on a node.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ def driver_settings() -> dict[str, int]:
 
 @contextlib.contextmanager
 def only_what_actors_need() -> Iterator[None]:
-    """A head node that starts inside the block has no autoscaler, no log monitor and no dashboard agent.
+    """Patch Ray, so that a head node started in the block has no autoscaler, log monitor or dashboard agent.
 
     `ray.init` has no settings for this. If another version of Ray has other names, it starts these parts as usual.
     """
@@ -86,10 +90,10 @@ def _without_agent(command: list[str]) -> list[str]:
     """
     from ray import _raylet
 
-    given = dict(word.partition("=")[::2] for word in command)
+    flags = dict(word.partition("=")[::2] for word in command)
     try:
         for name in AGENT_PORTS:
-            vars(_raylet)["persist_port"](given["--session_dir"], given["--node_id"], vars(_raylet)[name], NO_PORT)
-    except (KeyError, TypeError):
+            vars(_raylet)["persist_port"](flags["--session_dir"], flags["--node_id"], vars(_raylet)[name], NO_PORT)
+    except (KeyError, TypeError):  # not a raylet, or another version of Ray
         return command
     return [AGENT_COMMAND + IDLE_AGENT if word.startswith(AGENT_COMMAND) else word for word in command]

@@ -1,4 +1,9 @@
-"""A run's id belongs to one driver of this machine at a time: two runs of one id would share keys, notes and files."""
+"""Ensures that a run's id and its report folder belong to only one driver of this machine at a time.
+
+Two runs with one id would share keys, notes and files. So a driver *claims* both with file locks in the state
+directory, before it touches anything. The locks end with its process, but its participants may live on, so their locks
+are checked too.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +64,10 @@ def claimed_run(config: RunConfig, report_folder: Path, *, attaches: bool = Fals
 
 
 def _full_name(folder: Path) -> str:
-    """Machines that share their home folder may each have a folder of this name on their own disks."""
+    """Return the folder's name for its lock, with the host if the locks are shared but the folder is not.
+
+    Machines that share their home folder may each have a folder of this name on their own disks.
+    """
     if is_on_network(runs_folder()) and not is_on_network(folder):
         return f"{socket.gethostname()}:{folder}"
     return str(folder)
@@ -73,6 +81,7 @@ def is_under_way(run_id: str) -> bool:
 
 @contextlib.contextmanager
 def _claimed(name: str, refusal: str, advice: str) -> Iterator[None]:
+    """Hold the lock of this name during the block. Raises ConfigError with `refusal` if another process has it."""
     path = runs_folder() / f"{name}.lock"
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -32,7 +32,7 @@ _TASK_VARIABLES = ("SLURM_STEP_ID", "SLURM_PROCID")
 
 @dataclass(frozen=True)
 class Place:
-    """Where a command runs. Each place counts its cards from 0."""
+    """Where a command runs: the machine, and the scheduler's job. Each place numbers its GPUs from 0."""
 
     host: str
     boot: str = ""
@@ -87,7 +87,7 @@ def is_leased_elsewhere(note: Path) -> bool:
 
 @contextlib.contextmanager
 def leased(note: Path) -> Iterator[None]:
-    """Keep a note of this place while the block lasts. The caller has the lock that the note is about."""
+    """Write this `Place` to a note, and renew it during the block. The caller holds the lock that the note is about."""
     has_ended = threading.Event()
 
     def renew() -> None:
@@ -109,7 +109,10 @@ def leased(note: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def in_turn(mark: Path) -> Iterator[None]:
-    """Run a short block on one machine at a time. Unlike a lock, making a folder is atomic on every file system."""
+    """Run a short block on one machine at a time, by holding the folder `mark` as a mutex.
+
+    Unlike a file lock, making a folder is atomic on every file system. After `TURN_S` the block runs anyway.
+    """
     deadline = time.monotonic() + TURN_S
     while time.monotonic() < deadline:
         try:

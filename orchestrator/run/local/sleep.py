@@ -26,7 +26,7 @@ WINDOWS_SCRIPT = (
 MAY_SLEEP = "This machine cannot be kept awake. If it sleeps when nobody uses it, turn that off in its settings."
 END_S = 2.0
 MIN_SLEEP_S = 10.0
-"""The correction of a clock is usually smaller."""
+"""The date must run this far ahead of the monotonic clock to count as sleep. Clock corrections are usually smaller."""
 
 
 def inhibitor() -> list[str]:
@@ -80,7 +80,7 @@ def kept_awake(say: Callable[[str], object]) -> Iterator[None]:
 
 
 class WorkClock:
-    """Measures from its creation on. While a machine sleeps, its monotonic clock stands still and the date does not."""
+    """Measures the time awake since its creation. During sleep the monotonic clock stops, but the date goes on."""
 
     def __init__(self) -> None:
         self._monotonic = time.monotonic()

@@ -1,4 +1,9 @@
-"""A training that an earlier release has begun keeps the defaults of that release, and its way to read the data."""
+"""Lets a repeated command continue a training that an earlier release of Tessera has begun.
+
+A command recognises its unfinished training by the settings and by the *fingerprint*, a hash of the data. An upgrade
+may change defaults, or how data are read, and the command would then begin again. So these functions look for such
+checkpoints, and return the *former* defaults or the fingerprint with which they match.
+"""
 
 from __future__ import annotations
 
@@ -37,32 +42,38 @@ _FORMER = "checkpoint.has_former_defaults"
 
 
 def former_defaults(config: RunConfig, written: Given) -> Given:
-    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
+    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished.
+
+    `written` has the user's own settings. A checkpoint matches if former defaults explain all its differences in what
+    is trained.
+    """
     if not (config.site.starts_all and config.site.trains):
         return {}
     for manifest, stored in _former_checkpoints(config):
         with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
-            now = as_written(plain_settings(config))
+            current = as_written(plain_settings(config))
             ignored = (*_FOUND_AT_START, *OF_A_MACHINE, *(set(left_to_model(stored)) - written.keys()))
-            other = {
+            differing = {
                 key: value
                 for key, value in differences(stored, config).items()
                 if key.startswith(INHERITED) and not key.startswith(ignored)
-                if last_names(value) != last_names(shareable(now[key])) and now[key] != "auto" != value
+                if last_names(value) != last_names(shareable(current[key])) and current[key] != "auto" != value
             }
+            # A difference comes from a default if the user has not written the setting, and the stored value is the
+            # old default or belongs to the codec.
             former = {
                 key: value
-                for key, value in other.items()
+                for key, value in differing.items()
                 if key not in written and (value == omitted()[key] or key.startswith("codec."))
             }
-            # The data decide these now, unless they are named.
-            sizes = ["train.seq_len", *["train.steps"] * ("train.epochs" not in written)]
+            # Today the data decide these sizes unless the user names them, but they used to have fixed defaults.
+            sizes = ["train.seq_len"] if "train.epochs" in written else ["train.seq_len", "train.steps"]
             former |= {key: stored[key] for key in sizes if key not in written and stored[key] == omitted()[key]}
             if not stored[_FORMER]:  # since 0.13.0, only this default has changed
                 former = {key: value for key, value in former.items() if key == "model.dropout"}
                 if not former:
                     continue
-            is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
+            is_same = not any(key.startswith(OF_THE_TRAINING) for key in differing.keys() - former.keys())
             if is_same and manifest.id.commit < stored["train.steps"]:
                 return with_codec_name(former, stored) | {
                     _FORMER: True,
@@ -81,7 +92,8 @@ def _former_checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
 def _checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
     """Yield the newest checkpoint, with its settings, of each training in the config's stores."""
     folders = (Path(config.telemetry.output).expanduser() / MODELS).glob("*/")
-    for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
+    urls = [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders))
+    for url in urls:
         with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
             manifest, _ = newest_good(Store.open(url))
             if (stored := saved_values(manifest)) and not manifest.ends_early:

@@ -1,4 +1,8 @@
-"""How the owner lets a member that was removed for wrong work take part again."""
+"""Carries out `tessera pardon`, which lets a member that was removed for wrong results take part again.
+
+Such a member is *convicted*. The command signs a pardon with the key of the run's owner, sends it to the participants,
+and waits until the voters have decided on it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from orchestrator.telemetry.incidents.incident import names
 
 def pardon_for(status: MeshStatus, name: str) -> Pardon:
     """Return what the owner has to sign for a member. Raises ConfigError."""
-    machines = (one for one in status.convicted if public_name(one) == name)
+    machines = (convicted for convicted in status.convicted if public_name(convicted) == name)
     name = name if name in status.convicted else next(machines, name)
     if name not in status.convicted:
         others = f", only {names(status.convicted)}" if status.convicted else ""
@@ -28,7 +32,7 @@ def pardon_for(status: MeshStatus, name: str) -> Pardon:
 
 def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -> int:
     """Give the voters a pardon; return 1 if they have not decided on it in time. Raises ConfigError."""
-    say = console.print
+    notify = console.print
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         run_id = connection.run_id
@@ -37,9 +41,9 @@ def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -
         if not give_order(
             connection,
             lambda actor: actor.pardon.remote(order),
-            lambda now: now.has_begun and order.peer not in now.convicted_peers,
+            lambda latest: latest.has_begun and order.peer not in latest.convicted_peers,
         ):
-            say(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
+            notify(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
             return 1
-    say(f"{name} is pardoned, and takes part again by repeating the command on that machine.")
+    notify(f"{name} is pardoned, and takes part again by repeating the command on that machine.")
     return 0

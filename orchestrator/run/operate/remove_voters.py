@@ -1,4 +1,4 @@
-"""Lets a run continue that has permanently lost the majority of its voters.
+"""Carries out `tessera remove-voters`: lets a run continue that has permanently lost the majority of its voters.
 
 The quorum keeps two halves of a partitioned mesh from training two models. A removal signed by the run's owner replaces
 it for one view: the named participants lose their votes, and a majority of the others decides.
@@ -69,7 +69,7 @@ def watch_voters(
         assume_yes: do not ask for confirmation.
         console: for the warning, the question and each removal.
 
-    Raises ConfigError for a time that is none, without the owner's key, or if no participant answers at first.
+    Raises ConfigError for an invalid time, without the owner's key, or if no participant answers at first.
     """
 
     def say(text: str) -> None:
@@ -89,7 +89,7 @@ def watch_voters(
             return 1
         say(f"Watching run {connection.run_id}. Ctrl+C ends that, and the run continues.")
         remove = UnattendedRemoval(key, after_s, lambda: connection.actors().values(), report)
-        answers = True
+        has_answered = True
         while status.phase not in ("finished", "failed", "stopped"):
             time.sleep(LOOK_INTERVAL_S)
             try:
@@ -98,13 +98,13 @@ def watch_voters(
                 if not connection.actors():
                     say("The run has no participants here any more. If it continues elsewhere, it is not watched.")
                     return 1
-                if answers:  # Ray may restart them
+                if has_answered:  # Ray may restart them
                     say("No participant here answers. Nobody is removed until one does.")
-                answers = False
+                has_answered = False
             else:
-                answers = True
+                has_answered = True
                 if status.phase in ENDED:  # perhaps only for that participant
-                    status = next((one for one in connection.statuses() if one.phase not in ENDED), status)
+                    status = next((other for other in connection.statuses() if other.phase not in ENDED), status)
                 remove(status)
         say(f"Run {connection.run_id} has {status.phase}.")
     return 0
@@ -112,10 +112,10 @@ def watch_voters(
 
 def parse_after(text: str) -> float:
     """Return the seconds of `90s`, `2m` or `1.5h`. Raises ConfigError."""
-    given = re.fullmatch(r"\s*([0-9]{1,6}(?:\.[0-9]{1,6})?)\s*([a-z]*)\s*", text)
-    if given is None or given[2] not in SECONDS or not float(given[1]):
+    match = re.fullmatch(r"\s*([0-9]{1,6}(?:\.[0-9]{1,6})?)\s*([a-z]*)\s*", text)
+    if match is None or match[2] not in SECONDS or not float(match[1]):
         raise ConfigError(f"--after {text!r} is not a time above 0, such as 90s, 2m or 1h.")
-    return float(given[1]) * SECONDS[given[2]]
+    return float(match[1]) * SECONDS[match[2]]
 
 
 def _print_lost_voters(status: MeshStatus, console: Console) -> None:
@@ -130,8 +130,11 @@ def _print_lost_voters(status: MeshStatus, console: Console) -> None:
 
 
 def lost_voters(status: MeshStatus, names: Sequence[str]) -> dict[str, int]:
-    """Return peer id -> generation of the named voters, and of all lost members without a vote: else those might be
-    the substitutes. Raises ConfigError for a name that is unknown or reachable."""
+    """Return peer id -> generation of the named voters, and of all lost members without a vote.
+
+    The latter are included because they might otherwise be chosen as substitute voters. Raises ConfigError for a name
+    that is unknown or reachable.
+    """
     votes = {vote.name: vote for vote in (*status.votes, *status.non_voters)}
     for name in names:
         if name not in votes:

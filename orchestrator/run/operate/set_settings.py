@@ -1,4 +1,10 @@
-"""How the owner changes settings of a run that trains."""
+"""Carries out `tessera set`, with which the run's owner changes settings while the run trains.
+
+The command signs the change with the owner's key, which makes it an *order*, and sends it to the participants. The
+voters decide on it at the end of the round. Orders are numbered, and only one of each number is decided, so an order
+that has lost to another one is sent again. A *journal* on this machine records the changes that are *due*, so that a
+stop without a checkpoint does not lose them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ from sharding.extensions import Hook
 from sharding.plan.steering import Change, described
 
 MAX_ATTEMPTS = 3
-"""A correction must not be lost to the mistake that it corrects, which may still wait for the end of the round."""
+"""How often an order is sent. A correction must not lose to the mistaken order that still waits for the round's end."""
 _WARNINGS: Hook[Callable[[RunConfig, Change], list[str]]] = Hook("orchestrator", "operate.hooks", "change_warnings")
 
 
@@ -38,7 +44,7 @@ def set_settings(
     With `asks`, a person at a terminal has to confirm a large jump. A script is only warned.
     Raises ValueError with one sentence for a value that cannot be used, or without the owner's key.
     """
-    say = console.print
+    notify = console.print
     check_without_run(arguments)
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
@@ -49,46 +55,46 @@ def set_settings(
         journal = ChangeJournal(config)
         if not values:
             for line in journal.listing(status):
-                say(visible(line))
-            say(f"Run {run_id} is at step {status.step} of {status.total_steps}. Add key=value to change a setting.")
+                notify(visible(line))
+            notify(f"Run {run_id} is at step {status.step} of {status.total_steps}. Add key=value to change a setting.")
             return 0
         key = load_owner(run_id, owner, "change its settings", status)
-        settings = ordered_settings(config, status, values, say)
-        jumps = _show_effect(config, status, settings, say)
+        settings = ordered_settings(config, status, values, notify)
+        jumps = _show_effect(config, status, settings, notify)
         if jumps and asks and can_ask(console) and not is_confirmed(console):
-            say("Nothing was changed.")
+            notify("Nothing was changed.")
             return 1
-        own = json.loads(settings)
-        say("The change is decided when the round ends. Ctrl+C ends the wait, but does not withdraw the change.")
+        requested = json.loads(settings)
+        notify("The change is decided when the round ends. Ctrl+C ends the wait, but does not withdraw the change.")
         for _ in range(MAX_ATTEMPTS):
             # A second order of one round replaces the first, so it carries what that has left waiting.
-            due = _kept(say, partial(journal.add_due, status, own)).due | own
+            due = _kept(notify, partial(journal.add_due, status, requested)).due | requested
             order = signed_order(key, status, json.dumps(due, sort_keys=True))
             if not _give(connection, order):
-                say(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
+                notify(f"The change is given, and waits for the round to end. Check with `tessera set {run_id}`.")
                 return 1
             steering = config.steering.after(status.changes)
             status = connection.status()
             decided = owners_changes(status)[order.number :]
             if not decided:
-                _kept(say, partial(journal.withdraw, status))
+                _kept(notify, partial(journal.withdraw, status))
                 break
-            notes = _kept(say, partial(journal.record, status))
-            change = next((change for change in decided if own.items() <= change.values.items()), decided[0])
+            notes = _kept(notify, partial(journal.record, status))
+            change = next((change for change in decided if requested.items() <= change.values.items()), decided[0])
             decided_values = described(steering.resolved(change))
-            if own.items() <= change.values.items():
-                say(visible(f"From step {change.step} on, run {run_id} has {decided_values}."))
+            if requested.items() <= change.values.items():
+                notify(visible(f"From step {change.step} on, run {run_id} has {decided_values}."))
                 return 0
-            if notes.start and not own.items() <= notes.due.items():  # a later command has corrected this one
+            if notes.start and not requested.items() <= notes.due.items():  # a later command has corrected this one
                 break
-            say(visible(f"Another change came first ({decided_values}), so this one follows it."))
-            _show_effect(config, status, settings, say)
+            notify(visible(f"Another change came first ({decided_values}), so this one follows it."))
+            _show_effect(config, status, settings, notify)
     why = "another change came first" if decided else "the run has trained its last step"
     raise ConfigError(f"Nothing was changed, because {why}. See `tessera set {run_id}`.")
 
 
 def check_without_run(arguments: Sequence[str]) -> None:
-    """Raise ValueError for a mistake that shows without the run's settings, so that it is named without a run, too."""
+    """Raise ValueError for a mistake that is evident without the run's settings, before connecting to the run."""
     changes_entries = any(isinstance(value, EntryChanges) for value in from_arguments(arguments).values())
     if not (has_reference(list(arguments)) or changes_entries):
         given_values(arguments)
@@ -108,16 +114,16 @@ def _show_effect(config: RunConfig, status: MeshStatus, settings: str, say: Call
 
 
 def _give(connection: RunConnection, order: ChangeOrder) -> bool:
-    """Return whether a change of this order's number is decided in time, or the run has trained its last step."""
+    """Send an order. Return whether a change of its number is decided in time, or the run has trained its last step."""
 
-    def is_over(now: MeshStatus) -> bool:
-        return len(owners_changes(now)) > order.number or now.step >= now.total_steps
+    def is_over(status: MeshStatus) -> bool:
+        return len(owners_changes(status)) > order.number or status.step >= status.total_steps
 
     return give_order(connection, lambda actor: actor.change_settings.remote(order), is_over)
 
 
 def is_confirmed(console: Console) -> bool:
-    """Ask the person at the terminal whether she wants a change in spite of its warnings."""
+    """Ask the user at the terminal whether to make a change in spite of its warnings."""
     try:
         return console.input("Change it nevertheless (y/N)? ").strip().lower() in ("y", "yes")
     except EOFError:
@@ -125,7 +131,7 @@ def is_confirmed(console: Console) -> bool:
 
 
 def _kept(say: Callable[[str], None], write: Callable[[], Notes]) -> Notes:
-    """Return the journal after writing to it, or an empty one if it cannot be written."""
+    """Call `write`, and return the journal's content. If that fails, warn the user and return an empty journal."""
     try:
         return write()
     except OSError as error:

@@ -1,4 +1,8 @@
-"""Shows a run's mesh as one of its participants sees it."""
+"""Carries out `tessera status`: shows a run's mesh as one of its participants sees it.
+
+The command finds the run's Ray cluster, and asks a MeshActor for its status. If none answers, it falls back on what
+this machine knows: a `tessera join` that waits, a queued batch job, or an extension's stored files.
+"""
 
 from __future__ import annotations
 
@@ -71,10 +75,12 @@ def show_status(
     Raises ConfigError if the run cannot be reached.
     """
     joins = [] if address else present_joins(run_id)
-    for join in () if address or as_json else waiting_joins(run_id):
-        console.print(join.sentence)
-    for line in () if as_json else _credit_lines([join.folder for join in joins]):
-        console.print(line)
+    if not (address or as_json):
+        for join in waiting_joins(run_id):
+            console.print(join.sentence)
+    if not as_json:
+        for line in _credit_lines([join.folder for join in joins]):
+            console.print(line)
     jobs = [] if address or as_json else [line for waiting_jobs in _WAITING_JOBS.all() for line in waiting_jobs(run_id)]
     for line in jobs:
         console.print(line)
@@ -86,9 +92,10 @@ def show_status(
         if as_json and isinstance(error, DriverWaitsError):
             _show_waiting_driver(error)
             return 0
-        for show_stored in [] if address else _SHOW_STORED.all():
-            if show_stored(run_id, via, as_json=as_json, watch=watch, console=console):
-                return 0
+        if not address:
+            for show_stored in _SHOW_STORED.all():
+                if show_stored(run_id, via, as_json=as_json, watch=watch, console=console):
+                    return 0
         if jobs:  # their participants are on other nodes, or do not run
             return 0
         joins = [join for join in joins if asked in ("", join.folder.parent.name) and via in ("", join.folder.name)]
@@ -115,7 +122,7 @@ def _credit_lines(folders: Sequence[Path]) -> list[str]:
 
 
 def _refuse_for_absent_contributor(run_id: str) -> None:
-    """Raise ConfigError with her credit if this machine has only contributed, and its command has ended."""
+    """Raise ConfigError with the user's credit if this machine has only contributed, and its command has ended."""
     lines = _credit_lines(joined_folders(run_id))
     if not lines:
         return
@@ -153,6 +160,7 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
 
 
 def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:
+    """Render the status as tables, with any remarks and warnings below them."""
     tables = render_status(status, is_plain=not (status.shows_details or verbose))
     for highlight in _HIGHLIGHTS.all():
         if sentence := highlight(connection, status):
@@ -184,13 +192,14 @@ def missing_without_driver(config: RunConfig, seconds: float) -> str:
 
 
 def _status(connection: RunConnection) -> MeshStatus:
+    """Fetch the status. If the run stands still, or this participant is no member yet, ask the others for the cause."""
     status = dataclasses.replace(connection.status(), processor_waits=connection.processor_waits())
     is_member = any(member.name == status.observer for member in (*status.votes, *status.non_voters))
     if status.standstill is None and is_member:
         return status
     # The cause may be known only where it arises, and a newcomer hardly knows how long steps take.
     everyone = [status, *connection.statuses(SHORT_ANSWER_S)]
-    return as_of_now(status, combined(((one.committed_view, one.step_id), one.standstill) for one in everyone))
+    return as_of_now(status, combined(((other.committed_view, other.step_id), other.standstill) for other in everyone))
 
 
 def _watch(connection: RunConnection, *, as_json: bool, console: Console, verbose: bool) -> None:

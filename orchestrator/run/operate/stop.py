@@ -1,4 +1,8 @@
-"""Ends a run after a checkpoint, or lets participants leave one that continues."""
+"""Carries out `tessera stop`, which ends a run after a last checkpoint, and `tessera leave`, for single participants.
+
+Both commands run beside the driver, and work without one: they connect to the run's Ray cluster and call its
+MeshActors. A participant that a `tessera join` runs is told to leave by a file in its folder instead.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
         console.print(f"Stopping run {run_id} ({len(actors)} participant{'s' * (len(actors) > 1)} here)")
-        config = next((one for one in map(from_yaml, texts) if one.site.manages), None)
+        config = next((candidate for candidate in map(from_yaml, texts) if candidate.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)
         elif config and config.checkpoint.copies:
@@ -98,7 +102,10 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
 
 def settled_command(folder: Path) -> RunningJoin | None:
-    """Return a member's command. Between two runs it replaces its process and has no lock, so that is awaited."""
+    """Return the `tessera join` or `host` of a participant's folder, if one runs.
+
+    Between two runs such a command replaces its process and holds no lock, so wait until that is over.
+    """
 
     def is_without_lock() -> bool:
         with contextlib.suppress(OSError, ValueError, psutil.Error):
@@ -142,6 +149,7 @@ class _Watch:
             if any(event.name == RunStopping.__name__ for event in status.events):
                 self._saving.add(status.observer)
         savers = [status for status in statuses if status.observer in self._saving]
+        # Prefer a participant that is still saving, and then the one with the latest event.
         self.newest = max([self.newest, *savers], key=lambda status: (status.phase not in ENDED, _last_news(status)))
         self._has_ended = self.newest.phase in ENDED
 

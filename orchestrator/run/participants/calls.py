@@ -11,8 +11,10 @@ def answers_in_time(calls: Sequence[Any], timeout_s: float) -> list[Any]:
     """Return the results of those of these Ray calls that succeed in time."""
     import ray
 
-    found = []
-    for call in ray.wait(list(calls), num_returns=len(calls), timeout=timeout_s)[0] if calls else ():
+    if not calls:
+        return []
+    results = []
+    for call in ray.wait(list(calls), num_returns=len(calls), timeout=timeout_s)[0]:
         with contextlib.suppress(ray.exceptions.RayError):
-            found.append(ray.get(call))
-    return found
+            results.append(ray.get(call))
+    return results

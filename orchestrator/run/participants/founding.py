@@ -1,4 +1,8 @@
-"""How a run begins: its owner signs the list of the first participants, from which all decisions can be checked."""
+"""Builds a run's *genesis*: the record of its first participants and shared settings.
+
+The run's *owner*, who holds its key, signs the list of these participants. They are the first voters, so every later
+decision can be checked back to that signature. `launcher.py` calls this before the participants start.
+"""
 
 from __future__ import annotations
 

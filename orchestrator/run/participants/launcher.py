@@ -1,4 +1,9 @@
-"""Launches participants: creates their actors, issues their certificates, and exchanges their addresses."""
+"""Launches participants: creates their actors, issues their certificates, and exchanges their addresses.
+
+The driver calls `launch` for the first participants of its site, and `create_newcomer` and `start_newcomer` for those
+that join later. A site that `starts_all` holds the key of the run's *owner*, and issues the certificates with which
+participants authenticate each other. Any other site has *tickets*, which already contain them.
+"""
 
 from __future__ import annotations
 
@@ -61,9 +66,9 @@ ANSWER_TIMEOUT_S = 180.0
 KERNELS_TIMEOUT_S = 2.0
 """How long a newcomer that is ready to join still waits for compiled kernels. Without them, it compiles itself."""
 LOOK_INTERVAL_S = 2.0
-"""The seconds between two looks at who is still awaited."""
+"""The seconds between two polls for who has not answered yet."""
 GONE_FOR_GOOD = (ActorDiedError, ActorUnschedulableError)
-"""Ray does not start such an actor again. The second is what it says when the actor's node has died."""
+"""Ray does not start such an actor again. ActorUnschedulableError means that the actor's node has died."""
 _DIED = (RayActorError, ActorUnschedulableError, DiedAtStartError)
 
 
@@ -83,7 +88,7 @@ class LaunchedParticipant:
 
 
 def end_participants(participants: Sequence[LaunchedParticipant], *, quick: bool = False) -> bool:
-    """Kill participants. Before, they delete their files and, unless `quick`, release their resources.
+    """Let participants delete their files and, unless `quick`, release their resources. Then kill them.
 
     Returns whether each has confirmed that it takes no further part. Otherwise one may live on a node that is cut off.
     """
@@ -164,9 +169,10 @@ def launch(
         check_cluster_addresses(config.mesh, [node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]])
     specs = initial_specs(config) if starts_all else tickets_of(config).specs()
     FaultLog(fault_folder(report.folder)).clear()  # of an earlier run with this id
-    before = held_before(config, tell)
-    specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
+    earlier_holdings = held_before(config, tell)
+    specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=earlier_holdings) for spec in specs]
     needs = [spec.needs for spec in specs]
+    # Index in `specs` -> stage, for the participants that should get different nodes.
     apart = {place: spec.stage.index for place, spec in enumerate(specs) if role_of(spec).is_spread_over_nodes}
     timeout_s = config.ray.placement_timeout_s
     stages = [spec.stage.index for spec in specs] if is_supervised else ()
@@ -180,6 +186,7 @@ def launch(
             dataclasses.replace(spec, node=node, is_supervised=is_supervised)
             for spec, node in zip(with_memory_shares(specs, nodes), nodes, strict=True)
         ]
+        # Create the actors. Each one opens its identity, and returns (peer id, public key, whether it is certified).
         started.extend(map(create_participant, specs))
         actors = [participant.actor for participant in started]
         names = [spec.name for spec in specs]
@@ -188,25 +195,27 @@ def launch(
         calls = [actor.free_memory.remote() for actor in actors]
         free = answers(names, calls, "comparing the free memory with what the model needs", show_phase)
         check_memory(specs, nodes, dict(zip(nodes, free, strict=True)))
+        # Certify the participants' keys, and sign the list of founders.
         if starts_all:
             owner = _new_owner(config)
             certificates = [
                 (owner.issue(public_key, spec.name, config.run_id, holder=cluster_group(config)), owner.ca_pem)
                 for spec, (_, public_key, _) in zip(specs, opened, strict=True)
             ]
-            first = [
+            founders = [
                 Member(peer, spec.name, spec.stage.index, "") for spec, (peer, _, _) in zip(specs, opened, strict=True)
             ]
-            genesis = genesis_of(config, first, owner.ca_pem, founding_signature(config.run_id, owner, first))
+            genesis = genesis_of(config, founders, owner.ca_pem, founding_signature(config.run_id, owner, founders))
         else:
             _check_invited(config, specs, [has_certificate for _, _, has_certificate in opened])
             genesis = tickets_of(config).genesis()
             certificates = [(b"", b"")] * len(specs)  # they are in the tickets' folders
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
-        note = site_note(config, before, here)
+        note = site_note(config, earlier_holdings, here)
         if note and involves_others(config):
             tell(note)
         announce(config, genesis)
+        # Let all listen before any starts, so that each can be given the others' addresses.
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
         calls = [actor.listening_at.remote() for actor in actors]
@@ -218,12 +227,12 @@ def launch(
     return genesis
 
 
-def _check_invited(config: RunConfig, specs: list[ParticipantSpec], found: list[bool]) -> None:
+def _check_invited(config: RunConfig, specs: list[ParticipantSpec], certified: list[bool]) -> None:
     """Check that each participant has found its certificate. Raises ConfigError.
 
     Ray may have started it on another machine than the driver's.
     """
-    names = [spec.name for spec, has_certificate in zip(specs, found, strict=True) if not has_certificate]
+    names = [spec.name for spec, has_certificate in zip(specs, certified, strict=True) if not has_certificate]
     if names:
         raise ConfigError(
             f"mesh.invitation_dir: there is no certificate in {config.site.folder} for {', '.join(names)} on "
@@ -288,7 +297,7 @@ def _with_faults(config: RunConfig, report: ReportOpener, spec: ParticipantSpec)
 
 
 def create_participant(spec: ParticipantSpec, reservation: PlacementGroup | None = None) -> LaunchedParticipant:
-    """Create the participant's MeshActor. Ray restarts it on its node only: there are its key and its state.
+    """Create the participant's MeshActor. Ray restarts it only on the same node, which has its key and its state.
 
     With the `reservation` of its room, it takes that over and starts its shards at once.
     """
@@ -312,7 +321,7 @@ def _new_owner(config: RunConfig) -> Owner:
 def answers(
     participants: Sequence[str], calls: Sequence[Any], doing: str, show_phase: Callable[[str], None]
 ) -> list[Any]:
-    """Wait for all participants at a time, and tell the user for whom. Return their answers, in their order.
+    """Wait for one call to each participant, and show who has not answered yet. Return the answers in order.
 
     Args:
         participants: names.

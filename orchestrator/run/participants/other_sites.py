@@ -1,4 +1,9 @@
-"""What a driver asks of its tickets in a run across sites. One that starts all participants itself has none."""
+"""Declares what a driver needs from its tickets in a run that spans several sites. An extension implements it.
+
+A *site* is the participants that one command runs. A *ticket* admits one of them to a run that another machine owns,
+and the *roster* lists the run's first participants, its *founders*. A driver that starts all participants itself has no
+tickets.
+"""
 
 from __future__ import annotations
 

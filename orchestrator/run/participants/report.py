@@ -1,4 +1,8 @@
-"""Opens the telemetry and the report files of a run, in the driver or in a participant that has lost its driver."""
+"""Opens the telemetry and the report files of a run, in the driver or in a participant that has lost its driver.
+
+Normally the driver writes the report. Each participant also gets a `ReportOpener` in its spec, so that one of them can
+continue the same files while there is no driver.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +110,7 @@ def show_scores(config: RunConfig, folder: Path, console: Console) -> None:
         return
     with contextlib.suppress(OSError, ValueError):  # `show_report` says what is wrong with the report
         if (scores := reported_scores(json.loads((folder / "report.json").read_bytes())["validation"])) is not None:
-            warning = [f"Warning: {scores.problem}. Try a lower optimizer.lr."] * bool(scores.problem)
+            warning = [f"Warning: {scores.problem}. Try a lower optimizer.lr."] if scores.problem else []
             console.print("\n".join([*scores.lines(), *warning]))
 
 
@@ -181,7 +185,7 @@ class ReportOpener:
         journal.close()
 
     def written_decisions(self, after: int) -> list[ProvenDecision]:
-        """Return the next decisions after a slot, unless the folder is that of a driver, who has them already."""
+        """Return the next stored decisions after a slot; none if a driver writes this folder, and so has them."""
         return records_class().left_for_driver(Path(self.folder), after)
 
     def add_tallies(self, tallies: Sequence[Tally]) -> None:

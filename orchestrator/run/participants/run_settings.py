@@ -1,4 +1,9 @@
-"""The settings that all participants of a run share, as a ticket carries them."""
+"""Selects the settings that travel in a *ticket*, the text with which another machine joins a run, and reads them back.
+
+A ticket has what the run decides for everybody, such as the model and the optimizer. It must not have paths: they mean
+nothing on another machine, and a dishonest ticket could use them to make that machine read its own files. `may_share`
+is that rule. A joining user supplies local copies of the model or the data through `with_own_source`.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ LOCAL = (
     "data.has_named_field",
     "data.same_samples",
 )
+"""The settings of the section `data` that a ticket's settings never include."""
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 BLOCK_OPTIONS = "model.block_options"
@@ -68,19 +74,20 @@ def shared_meaning(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _shared(values: dict[str, Any]) -> dict[str, Any]:
-    given = dict(flat(as_hashed(values)))
-    found = {
+    settings = dict(flat(as_hashed(values)))
+    # Defaults are left out, except for the model's settings and the codec's name.
+    shared = {
         key: value
-        for key, value in given.items()
+        for key, value in settings.items()
         if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != omitted().get(key))
     }
     sources = {"data.source": STANDARD_LIBRARY, "data.mix": [], "data.validation": "", "data.chat_template": ""}
     sources |= {"data.ordinary": [], "data.replay": ""}
-    if not all(may_share(key, given.get(key, default)) for key, default in sources.items()):  # on the owner's machine
-        found["data.source"] = NO_CORPUS
-    if not (found.get("model.pretrained") and found.get("model.revision")):  # only a model of the Hub has both
-        found = {key: value for key, value in found.items() if key not in SOURCE}
-    return found
+    if not all(may_share(key, settings.get(key, default)) for key, default in sources.items()):  # some are local files
+        shared["data.source"] = NO_CORPUS
+    if not (shared.get("model.pretrained") and shared.get("model.revision")):  # only a model of the Hub has both
+        shared = {key: value for key, value in shared.items() if key not in SOURCE}
+    return shared
 
 
 def may_share(key: str, value: Any) -> bool:
@@ -97,10 +104,10 @@ def may_share(key: str, value: Any) -> bool:
         return value == "auto" or ("/" in str(value) and is_hub_name(str(value)))
     if key == "data.mix":
         return isinstance(value, list) and all(
-            isinstance(one, dict) and may_share("data.source", one.get("source")) for one in value
+            isinstance(entry, dict) and may_share("data.source", entry.get("source")) for entry in value
         )
     if key == "data.ordinary":
-        return isinstance(value, list) and all(may_share("data.source", one) for one in value)
+        return isinstance(value, list) and all(may_share("data.source", entry) for entry in value)
     if key == "data.chat_template":
         return (
             value == "" or _is_remote(str(value)) or (is_hub_name(str(value)) and not value.endswith(TEMPLATE_ENDINGS))
@@ -120,24 +127,24 @@ def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokeniz
 
     Raises ConfigError.
     """
-    found = dict(settings)
+    merged = dict(settings)
     named = str(settings.get("model.pretrained", ""))
     if own.keys() & {"data.source", "data.mix"}:  # either one replaces both
-        found = {key: value for key, value in found.items() if key not in ("data.source", "data.mix")}
+        merged = {key: value for key, value in merged.items() if key not in ("data.source", "data.mix")}
     copy = own.get("model.pretrained")
     if not (settings.get("model.pretrained_hash") and settings.get("model.max_positions")):
         if named:
             raise ConfigError("This ticket names a model without its hash. No honest one does: do not use it.")
         if copy:
             raise ConfigError("This run has not started from a pretrained model. Leave model.pretrained out.")
-        return found
+        return merged
     if copy and not is_model_source(str(copy)):
         raise ConfigError(f"model.pretrained={copy} is neither a folder of this machine nor a name on the Hub.")
     if copy not in (None, named) or os.path.lexists(named):  # a folder would go before the Hub's model of this name
-        found = {key: value for key, value in found.items() if key not in SOURCE}
-    if copy and tokenizer_hash != "bytes" and found.get("data.tokenizer", named) == named:
-        found["data.tokenizer"] = copy
-    return found
+        merged = {key: value for key, value in merged.items() if key not in SOURCE}
+    if copy and tokenizer_hash != "bytes" and merged.get("data.tokenizer", named) == named:
+        merged["data.tokenizer"] = copy
+    return merged
 
 
 def _is_remote(url: str) -> bool:
@@ -146,7 +153,7 @@ def _is_remote(url: str) -> bool:
 
 
 def check_free(keys: Iterable[str]) -> None:
-    """Raise ConfigError for a setting that somebody who joins cannot choose."""
+    """Raise ConfigError if a joining user has given a setting that the run decides."""
     for key in keys:
         if is_decided(key):
             raise ConfigError(f"{key} is decided by the run. Leave it out.")

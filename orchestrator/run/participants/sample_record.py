@@ -1,4 +1,8 @@
-"""The file in a run's output folder that says which samples each step has had, through resumes, skips and changes."""
+"""Records which samples each step has trained on, in `samples.json` in the report's folder, for `tessera data`.
+
+The file lists no samples. It has one entry for each *start* of the run, with the settings and the changes by `tessera
+set` from which the samples can be computed again, through all resumes and skips.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ class RecordedStart:
         return replace(config, train=replace(config.train, **{name: getattr(self, name) for name in _OF_TRAIN}))
 
     def steering(self, config: RunConfig) -> Steering:
-        """Return the run's steering, given what `applied_to` has returned."""
+        """Return the schedule of this start's settings and samples. `config` is what `applied_to` has returned."""
         steps = replace(config.codec_steps, calibrating=self.calibrating)
         history = History.from_text(self.resumed_changes)
         return Steering(config.steering.configured, steps, self.first_commit, self.first_sample, history, self.changes)
@@ -77,7 +81,7 @@ class SampleRecord:
         self._changes: Sequence[Change] | None = None
 
     def update(self, changes: Sequence[Change]) -> None:
-        """Take the changes of the newest decision. A folder that cannot be written is the report's to complain of."""
+        """Rewrite the file if the run's changes differ. Ignore a failed write, which the report complains of."""
         if changes == self._changes:
             return
         unsigned = tuple(replace(change, signature=b"") for change in changes)

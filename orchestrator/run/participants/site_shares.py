@@ -1,4 +1,9 @@
-"""Sites as groups with one share of the model, and what a resumed run knows of earlier shares."""
+"""Tracks how much of the model each site has seen, across resumes, so that the limit on its share still holds.
+
+`layout.max_model_share` limits the layers that one participant may ever hold. The participants of one site can count
+together, as a *group*. A `Holding` lists the layers that one key or group has held. At a launch, `held_before` reads
+the earlier runs' holdings from the store, and `site_note` warns a site that exceeds its share.
+"""
 
 from __future__ import annotations
 
@@ -38,28 +43,40 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
         return ()
     try:
         store = Store.open(settings.resume)
-        found = from_marks(stored_marks(store))
+        holdings = from_marks(stored_marks(store))
         promised = kind_of_run(config).promised_layers(config, store)
-        found += from_marks(marks_of(promised))  # any member may have written their keys, which become file names
+        holdings += from_marks(marks_of(promised))  # any member may have written their keys, which become file names
         with contextlib.suppress(NoCheckpointError):  # the same command begins a training run, and continues it
-            found += in_manifest(load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0])
+            holdings += in_manifest(
+                load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0]
+            )
     except CheckpointError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
-    layers = config.model.num_layers + 2
-    spans = [Holding(one.key, one.group, ((first, min(stop, layers)),)) for one in found for first, stop in one.spans]
-    entries = _by_group(spans, lambda one: one.group == CLUSTER)  # its keys last for one run
+    layers = config.model.num_layers + 2  # with the embedding and the head
+    spans = [
+        Holding(holding.key, holding.group, ((first, min(stop, layers)),))
+        for holding in holdings
+        for first, stop in holding.spans
+    ]
+    # A cluster's keys last for only one run, so just its group is remembered. If there are still too many entries,
+    # do the same for all groups, and then keep the groups and the largest holdings.
+    entries = _by_group(spans, lambda holding: holding.group == CLUSTER)
     if len(entries) > MAX_REMEMBERED:
-        entries = _by_group(entries, lambda one: bool(one.group))
+        entries = _by_group(entries, lambda holding: bool(holding.group))
     if len(entries) > MAX_REMEMBERED:
         report(HoldingsForgotten(len(entries) - MAX_REMEMBERED, MAX_REMEMBERED))
-        largest = sorted(entries, key=lambda one: (not one.key.startswith(("site-", "delegate-")), -len(one.layers)))
+        largest = sorted(
+            entries, key=lambda holding: (not holding.key.startswith(("site-", "delegate-")), -len(holding.layers))
+        )
         entries = tuple(sorted(largest[:MAX_REMEMBERED]))
     return entries
 
 
 def _by_group(holdings: Sequence[Holding], merges: Callable[[Holding], bool]) -> tuple[Holding, ...]:
-    """Return their union, in which some count only for their group."""
-    return Holdings(Holding(one.group, "", one.spans) if merges(one) else one for one in holdings).entries
+    """Return the union of holdings. Those for which `merges` is true are filed under their group, without their key."""
+    return Holdings(
+        Holding(holding.group, "", holding.spans) if merges(holding) else holding for holding in holdings
+    ).entries
 
 
 def site_note(
@@ -68,8 +85,9 @@ def site_note(
     """Return what a site has to be told if it gets more than its share. `keys`: peer id -> stage, -1 for none."""
     model = LayerShares.of(config.model, config.layout)
     stages = set(keys.values()) - {-1}
-    groups = {group, *(one.group for one in before if one.key in keys)}
+    groups = {group, *(holding.group for holding in before if holding.key in keys)}
     layers = model.layers(stages) | Holdings(before).of(*groups, *keys)
-    if not stages or (model.allows(layers) and not len(stages) == config.layout.stages > 1):
+    has_all_stages = len(stages) == config.layout.stages > 1
+    if not stages or (model.allows(layers) and not has_all_stages):
         return None
     return SiteAboveShare(model.share(layers), model.limit, len(stages), config.layout.stages)

@@ -1,4 +1,8 @@
-"""What the run config says about its participants: their specs, and the faults and changes that are scheduled."""
+"""Derives from the run config a *spec* for each participant: all that its MeshActor needs in order to start.
+
+A spec has the participant's name, stage and resources, and the settings with its own overrides applied. `launcher.py`
+creates the actors from them. This module also parses the faults and the churn that a simulation schedules.
+"""
 
 from __future__ import annotations
 
@@ -77,9 +81,11 @@ def check_overrides(config: RunConfig, names: Collection[str]) -> None:
         for stage in range(layout.stages)
         for replica in range(layout.replicas + layout.holders_of(stage) + layout.spares)
     ]
-    given = [(f"emulate.overrides[{number}]", one.who) for number, one in enumerate(config.emulate.overrides)]
-    given += [(f"local.overrides[{number}]", one.who) for number, one in enumerate(config.local.overrides)]
-    for key, who in given:
+    targets = [
+        (f"emulate.overrides[{number}]", override.who) for number, override in enumerate(config.emulate.overrides)
+    ]
+    targets += [(f"local.overrides[{number}]", override.who) for number, override in enumerate(config.local.overrides)]
+    for key, who in targets:
         if who not in {*names, *stages, *replicas, HOLDERS}:
             raise ConfigError(
                 f"{key}.who={who} is no participant of this run. Use a name, a stage "

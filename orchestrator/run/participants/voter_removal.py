@@ -1,4 +1,9 @@
-"""The run's owner removes lost voters: by a command, or by `mesh.remove_voters_after_s` in its driver."""
+"""Signs and sends the removal of lost voters, so that a run without a quorum can continue.
+
+The voters cannot decide that themselves, so the key of the run's owner stands in for the quorum. `tessera
+remove-voters` does it on request. With `mesh.remove_voters_after_s`, the driver does it unattended once the quorum has
+been missing for that long.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +69,8 @@ class UnattendedRemoval:
     def __call__(self, status: MeshStatus) -> None:
         """Sign and send the removal that is due, if any."""
         if status.phase not in ENDED and _votes(status) < status.quorum:  # that participant alone may be cut off
-            others = [one for one in _statuses(self._actors()) if one.phase not in ENDED]
-            status = max([status, *others], key=lambda one: (one.committed_view, _votes(one)))
+            others = [other for other in _statuses(self._actors()) if other.phase not in ENDED]
+            status = max([status, *others], key=lambda other: (other.committed_view, _votes(other)))
         due = self._watch.look(self._clock(), status.committed_view, status.quorum, status.votes, status.non_voters)
         if due is not None and status.phase not in ENDED:
             send_removal(self._owner, status.run_id, due.view_number, due.voters, self._actors())
@@ -73,6 +78,7 @@ class UnattendedRemoval:
 
 
 def _votes(status: MeshStatus) -> int:
+    """Count the voters that this participant does not consider lost."""
     return sum(not vote.lost for vote in status.votes)
 
 
