@@ -47,15 +47,19 @@ class Accumulator:
     ) -> None:
         self._slices = dict(slices)
         self._ranks = ranks
-        sizes = {name: one.sizes for name, one in slices.items()}
+        sizes = {name: slice_.sizes for name, slice_ in slices.items()}
         self._held = RankParts(sizes, ranks.copies.size, ranks.copies.rank, ranks.copies.processes)
-        self._exported = RankParts({name: one.shape for name, one in slices.items()}, ranks.world_size, ranks.rank)
+        self._exported = RankParts(
+            {name: slice_.shape for name, slice_ in slices.items()}, ranks.world_size, ranks.rank
+        )
         self.is_whole = sums.is_whole or ranks.copies.size == 1
         """Whether this rank sums the gradients of all that it holds, so that adding one sends nothing."""
         self._buckets: GradientBuckets | None = None
         part_length = self._held.padded_length
         if self.is_whole:
             self._kept_parts = RankParts(sizes, 1, 0)
+            # `_kept` has the parts of all copies, padded to equal lengths for the reduce-scatter. `_sum` is this
+            # rank's.
             self._kept = torch.empty(ranks.copies.size * part_length, dtype=torch.float32, device=device)
             self._kept[self._kept_parts.length :].zero_()
             self._sum = self._kept[ranks.copies.rank * part_length :][: self._held.length]
@@ -107,7 +111,7 @@ class Accumulator:
         return True
 
     def _begin_to_add(self, name: str) -> bool:
-        """Return whether the gradient has to overwrite the parameter's sum."""
+        """Note that a gradient is being added to a parameter, and return whether it has to overwrite the sum."""
         to_zero = name in self._cleared
         if name in self._sent and not to_zero:
             self._zero_sent(name)
@@ -117,6 +121,7 @@ class Accumulator:
         return to_zero
 
     def _zero_sent(self, name: str) -> None:
+        """Zero the elements of a parameter's sum that the last reduce-scatter has handed to other ranks."""
         values = self._kept[self._kept_parts.common(name)[0]]
         _, own = self._held.common(name)
         values[: own.start].zero_()
@@ -176,7 +181,7 @@ class Accumulator:
         """Set the sum to zero: that of these parameters, or all of it."""
         if self._buckets is not None and names is None:
             self._buckets.drop()
-        elif self._buckets is not None:  # they may have gradients of the other parameters
+        elif self._buckets is not None:  # the buckets may have gradients of the other parameters
             self._buckets.finish()
         if names is None:
             self._has_unsent = False
@@ -195,13 +200,15 @@ def sum_of_squares(values: Tensor | SlicedGradient) -> float:
 
 
 def _squares(values: Tensor) -> Tensor | float:
-    """Return a tensor on a GPU, so that the host waits only once for many pieces."""
+    """Return the sum of squares. On a GPU it is a tensor, so that the host waits only once for many pieces."""
     if (kernels := host_kernels(values)) is not None:
         return float(kernels.sum_of_squares(values.numpy()))
     if values.is_cpu:  # numpy's operations start faster, so that its chunks can stay in the cache
         array = values.numpy()
         size = CHUNK["cpu"]
         wide = (array[begin : begin + size].astype(np.float64) for begin in range(0, len(array), size))
-        return sum((float(np.einsum("i,i", one, one)) for one in wide), 0.0)  # `dot` would wake the threads of BLAS
+        return sum(
+            (float(np.einsum("i,i", block, block)) for block in wide), 0.0
+        )  # `dot` would wake the threads of BLAS
     norms = (torch.linalg.vector_norm(with_float64(chunk), dtype=torch.float64) for (chunk,) in chunks(values))
     return sum(norm.square() for norm in norms)

@@ -19,15 +19,15 @@ UNAVERAGED = "unaveraged"
 
 
 def names_in_checkpoints(parameters: Collection[str]) -> dict[str, str]:
-    """Return the name in a checkpoint of each tensor of the state that has another one there."""
+    """Map each tensor of the state that checkpoints store under another name to that name."""
     kinds = {MODEL: UNAVERAGED, EMA: MODEL}
     return {tensor_name(own, name): tensor_name(saved, name) for own, saved in kinds.items() for name in parameters}
 
 
 def saved_name(tensor: str, saved: Collection[str]) -> str:
-    """Return which of a checkpoint's tensors a training resumes a tensor of its state from.
+    """Return the name of the checkpoint's tensor from which a resumed run loads `tensor`.
 
-    Either run may be without an EMA. A new one begins with the checkpoint's weights.
+    Either run may be without an EMA. A new EMA begins with the checkpoint's weights.
     """
     if tensor.startswith(prefix := tensor_name(EMA, "")):
         return tensor_name(MODEL, tensor.removeprefix(prefix))
@@ -39,8 +39,8 @@ class AveragedWeights:
     """The engine's state as checkpoints have it. All calls are collective.
 
     Args:
-        state: the engine's.
-        parameters: the names of the trained ones.
+        state: the engine's state.
+        parameters: the names of the trained parameters.
         average: returns the whole average of a parameter, on the CPU.
     """
 

@@ -27,7 +27,7 @@ def from_first_rank(
     """
     source = iter(tensors) if tensors is not None else None
     for expected in inventory:
-        good = torch.ones(1, dtype=torch.int32, device=device)
+        read_ok = torch.ones(1, dtype=torch.int32, device=device)
         values = torch.empty(expected.sizes, dtype=getattr(torch, expected.dtype), device=device)
         failure: Exception | None = None
         if source is not None:
@@ -35,21 +35,24 @@ def from_first_rank(
                 values.copy_(_next(source, expected))
             except Exception as error:  # the other ranks wait for the broadcast: report the failure to them first
                 failure = error
-                good.zero_()
-        dist.broadcast(good, 0)
+                read_ok.zero_()
+        dist.broadcast(read_ok, 0)
         if failure is not None:
             raise failure
-        if not good.item():
+        if not read_ok.item():
             raise ValueError("local rank 0 could not read the state; its own error says why.")
         dist.broadcast(values, 0)
         yield expected, values
 
 
 def _next(source: Iterator[tuple[SliceAddress, Tensor]], expected: StateSlice) -> Tensor:
-    found, values = next(source, (None, None))
-    if found is None or values is None:
+    """Return the values of the next tensor. Raises ValueError unless it is the `expected` one."""
+    address, values = next(source, (None, None))
+    if address is None or values is None:
         raise ValueError(f"the state ends before tensor {expected.name!r}.")
-    if (found.name, tuple(found.offsets)) != (expected.name, expected.offsets) or tuple(values.shape) != expected.sizes:
+    if (address.name, tuple(address.offsets)) != (expected.name, expected.offsets) or tuple(
+        values.shape
+    ) != expected.sizes:
         shape = tuple(values.shape)
-        raise ValueError(f"tensor {expected.name!r} was expected, but the state has {found.name!r} of shape {shape}.")
+        raise ValueError(f"tensor {expected.name!r} was expected, but the state has {address.name!r} of shape {shape}.")
     return values

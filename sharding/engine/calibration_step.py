@@ -1,4 +1,8 @@
-"""A step that calibrates the codecs: the stage sums statistics of its messages, and no weight gets a gradient."""
+"""A step that calibrates the codecs: the stage sums statistics of its messages, and no weight gets a gradient.
+
+A codec for pretrained weights learns from a few such steps before the training. The replicas add up these sums in the
+place of a gradient, so each microbatch counts once. `StageEngine` calls this class in those steps.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ class CalibrationStep:
         self._accumulator: Accumulator | None = None
 
     def backward(self, microbatch: Microbatch, g: Tensor, gradient: Arrays, *, count: bool) -> Arrays | None:
-        """Return the encoded gradient of the input. `g` is that of the output, which came as `gradient`."""
+        """Add the microbatch's statistics if `count`, and return the encoded gradient of the input.
+
+        `g` is the gradient of the output, decoded from the message `gradient`.
+        """
         sent: Arrays = ()
         if microbatch.x.requires_grad:
             g_BTD = self._passes.tested(self._passes.input_gradient(microbatch.y * g, microbatch.x))

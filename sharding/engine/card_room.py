@@ -1,4 +1,9 @@
-"""Hands out a device's spare memory: first to the sum of the gradients, then to the activations of microbatches."""
+"""Hands out a device's spare memory: first to the sum of the gradients, then to the activations of microbatches.
+
+The *room* is the memory that remains beyond the least that the shard needs. While the engine is built, `choose_sums`
+decides whether each data parallel rank has room for the whole sum. Before each training pass, `CardRoom` decides how
+many blocks keep their activations instead of recomputing them.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from sharding.train_config import ScheduleName
 def choose_sums(
     run: Sections, stage: StageSpec, device: str, in_flight: int, needed: MemoryEstimate | None, share: float
 ) -> GradientSums:
-    """Return how data parallel ranks add up gradients: the same on all of them, by the fullest. A collective call.
+    """Return how data parallel ranks add up gradients. The fullest device decides for all. A collective call.
 
     Args:
         run: the settings, whose `local.dtype` is the type that the device computes with.
@@ -43,8 +48,8 @@ def choose_and_explain_sums(
     run: Sections, stage: StageSpec, device: str, in_flight: int, needed: MemoryEstimate | None, share: float
 ) -> tuple[GradientSums, str]:
     """Return the result of `choose_sums`, and that of `slower_way`. A collective call."""
-    adapts = run.local.activation_checkpointing == "auto" and accelerator(device).has_streams
-    if run.local.copies == 1 and not adapts:
+    adapts_checkpointing = run.local.activation_checkpointing == "auto" and accelerator(device).has_streams
+    if run.local.copies == 1 and not adapts_checkpointing:
         return GradientSums(is_whole=True), ""
     room, planned_room = _rooms(run, stage, device, in_flight, needed, share)
     slower = slower_way(run, stage, device, _microbatches(run, in_flight), room, planned_room)
@@ -59,13 +64,13 @@ def _sums(run: Sections, stage: StageSpec, device: str, room: int) -> GradientSu
 def _rooms(
     run: Sections, stage: StageSpec, device: str, in_flight: int, needed: MemoryEstimate | None, share: float
 ) -> tuple[int, int]:
-    """Return the bytes that the fullest device has to spare, and those that a plan assumes of it."""
+    """Return the bytes that the fullest device has to spare, and those that the plan expects it to have."""
     on_gpu = device != "cpu"
     needed = needed or _estimate(run, stage, in_flight, on_gpu=on_gpu)
     if on_gpu:
-        card = accelerator(device)
-        free, total = card.memory()
-        _, reserved = card.own_memory()
+        gpu = accelerator(device)
+        free, total = gpu.memory()
+        _, reserved = gpu.own_memory()
         usable = min(free + reserved + needed.gpu.imports, share * total)  # the estimate has CUDA's and NCCL's memory
         room = usable - UNUSED_SHARE * share * total - needed.gpu.total
         planned_room = room_on_card(share * total, needed.gpu.total)
@@ -94,12 +99,12 @@ def _estimate(run: Sections, stage: StageSpec, in_flight: int, *, on_gpu: bool) 
 
 
 class CardRoom:
-    """Decides what each microbatch keeps; see `sharding.plan.keeping`.
+    """Decides which activations each microbatch keeps on the GPU; see `sharding.plan.keeping`.
 
     Args:
-        run: the settings, whose `local.dtype` is the type that the card computes with.
+        run: the settings, whose `local.dtype` is the type that the GPU computes with.
         stage: that the shard computes.
-        device: the card.
+        device: the GPU.
         taken: returns the room that the microbatches in flight have.
         in_flight: how many of them there are at most.
         sums_bytes: the room that the sum of the gradients has taken.
@@ -120,14 +125,14 @@ class CardRoom:
         needed = _estimate(run, stage, in_flight, on_gpu=True)
         self._least = needed.gpu.total - needed.gpu.imports + sums_bytes
         self.host_bytes = needed.machine.total
-        """About what the shard needs in the machine's memory."""
+        """About what the shard needs in host memory."""
         self._sizes = TokenBytes.of(run.model, stage, run.local, _microbatches(run, in_flight))
 
     def spare_bytes(self) -> int:
-        """Return what is left of the card if the shard keeps only what it must. Other programs may take more."""
-        card = accelerator(self._device)
-        free, _ = card.memory()
-        _, reserved = card.own_memory()
+        """Return what is left of the GPU if the shard keeps only what it must. Other programs may take more."""
+        gpu = accelerator(self._device)
+        free, _ = gpu.memory()
+        _, reserved = gpu.own_memory()
         return free + reserved - self._least
 
     def keeping(self, tokens: int) -> Keeping:

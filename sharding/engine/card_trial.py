@@ -1,4 +1,8 @@
-"""Tries whether a card computes an average with the bits of a processor. Replicas prove their state by its hash."""
+"""Tests whether a GPU computes an average with the same bits as a CPU.
+
+Replicas prove their state by its hash, so their results must not depend on the device. Once in a process, each of the
+`TRIALS` runs on both devices with the same random input. If one differs or fails, the CPU does this work instead.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ BLOCKS = 48
 
 @cache
 def averaging_device(device: str) -> str:
-    """Return where a shard on this device rounds, takes the outer step and lets its codecs learn."""
+    """Return the device on which a shard rounds its part of an average, takes the outer step and trains its codecs."""
     if device == "cpu" or not accelerator(device).updates_exactly:
         return "cpu"
     trials = dict(TRIALS)
-    for further in _EXTENSION_TRIALS.all():
-        trials |= further
+    for extension_trials in _EXTENSION_TRIALS.all():
+        trials |= extension_trials
     for name, trial in trials.items():
         if problem := _problem(trial, device):
             log.warning("The processor computes this GPU's averages, more slowly: %s %s.", name, problem)
@@ -36,13 +40,14 @@ def averaging_device(device: str) -> str:
 
 
 def _problem(trial: Callable[[str], list[Tensor]], device: str) -> str:
+    """Run a trial on the GPU and the CPU. Return what went wrong, or an empty text if the bits are equal."""
     try:
-        found = [result.cpu().numpy().tobytes() for result in trial(device)]
+        on_gpu = [result.cpu().numpy().tobytes() for result in trial(device)]
     except torch.OutOfMemoryError:
         raise
     except RuntimeError as error:
         return f"fails on the GPU ({str(error).strip().splitlines()[0]})"
-    return "" if found == [result.numpy().tobytes() for result in trial("cpu")] else "has other bits on the GPU"
+    return "" if on_gpu == [result.numpy().tobytes() for result in trial("cpu")] else "has other bits on the GPU"
 
 
 def _blocks(seed: int, device: str) -> Tensor:

@@ -1,4 +1,7 @@
-"""What a shard does for the checks of work: it measures what arrives, and repeats other replicas' microbatches.
+"""A shard's part in detecting replicas that return wrong results.
+
+`StageChecks` measures the tensors that arrive. It also recomputes a microbatch that another replica has computed, so
+that the results can be compared. The recomputation adds nothing to the gradient.
 
 A sender whose tensors have an unusual size or direction has its work checked.
 
@@ -41,7 +44,7 @@ class _UsualDirection:
         self._usual_K: Tensor | None = None
 
     def add(self, x_BTK: Tensor) -> Tensor:
-        """Take an activation or a gradient, and return 1 less the cosine between its direction and the usual one.
+        """Take an activation or a gradient, and return 1 minus the cosine between its direction and the usual one.
 
         The result is an fp32 scalar, so that nothing waits for the device.
         """
@@ -85,9 +88,9 @@ class StageChecks:
         self.measures = False
         self.received_size = -1.0
         self.received_turn = -1.0
-        """1 less the cosine between the last tensor's mean over its tokens and those of its kind before it."""
+        """1 minus the cosine between the last tensor's mean over its tokens and the usual one; -1 if not measured."""
         self._directions = {False: _UsualDirection(), True: _UsualDirection()}
-        """Whether they are gradients -> what the tensors that arrive have in common."""
+        """`is_gradient` -> the usual direction of the arriving tensors of that kind."""
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
         passes.arriving = self._measure
@@ -116,7 +119,9 @@ class StageChecks:
         index: int = 0,
         columns_BTW: Array | None = None,
     ) -> tuple[Arrays, Arrays]:
-        """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
+        """Recompute a microbatch, without counting or keeping anything.
+
+        Returns the messages with the stage's output and with its input's gradient; () for one that is not computed.
 
         All messages have whole rows, also on context parallel ranks.
 
@@ -130,29 +135,32 @@ class StageChecks:
         before = self._codecs.before.using(coding)
         after = self._codecs.after.using(coding)
         scores = self._steps.scores(step)
-        given = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
-        if perturb is not None and given.x.requires_grad:
-            given = replace(given, x=_changed(given.x, perturb).requires_grad_(True))
+        stage_input = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
+        if perturb is not None and stage_input.x.requires_grad:
+            stage_input = replace(stage_input, x=_changed(stage_input.x, perturb).requires_grad_(True))
         if backward is not None and not scores:
-            given = self._passes.with_room(given)
+            stage_input = self._passes.with_room(stage_input)
         sent: Arrays = ()
+        # On the last stage, `backward` is the weight of the loss.
         if isinstance(backward, float):
             if scores:
-                return (), (self._passes.scores(given, labels_BT).cpu().numpy(),) * given.x.requires_grad
-            product = self._passes.loss(given, labels_BT, columns_BTW) * backward
+                # The scores take the place of the input's gradient. An input of token ids has none, so the tuple is
+                # empty.
+                return (), (self._passes.scores(stage_input, labels_BT).cpu().numpy(),) * stage_input.x.requires_grad
+            objective = self._passes.loss(stage_input, labels_BT, columns_BTW) * backward
         else:
-            y_BTD = self._passes.output(given, keep=backward is not None and not scores, whole_rows=True)
-            sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), given.known)
+            y_BTD = self._passes.output(stage_input, keep=backward is not None and not scores, whole_rows=True)
+            sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), stage_input.known)
             if backward is None or scores:
                 return sent, ()
-            product = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], given.known)
-        if not given.x.requires_grad:
+            objective = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], stage_input.known)
+        if not stage_input.x.requires_grad:
             return sent, ()
-        g_BTD = _changed(self._passes.input_gradient(product, given.x), perturb)
-        return sent, before.encode_gradient(self._leaving(g_BTD, True), given.message, given.known)
+        g_BTD = _changed(self._passes.input_gradient(objective, stage_input.x), perturb)
+        return sent, before.encode_gradient(self._leaving(g_BTD, True), stage_input.message, stage_input.known)
 
     def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
-        """Return what the receiver decodes of such a message, fp32 [B, T, K]."""
+        """Decode a message of `recompute` as its receiver would, and return the sent channels, fp32 [B, T, K]."""
         if is_gradient and self._steps.scores(step):
             return message[0][:, None, None]
         coding = self._steps.coding(step)
@@ -167,13 +175,14 @@ class StageChecks:
 
     @contextmanager
     def using_weights(self, weights: Mapping[str, Tensor] | None = None) -> Iterator[None]:
-        """Compute with such a copy meanwhile; by default with the weights of the last commit. A collective call."""
+        """Compute with `weights` inside this context, by default with those of the last commit. A collective call."""
         if weights is None and not self._work.stepped:
             yield
             return
         named = self._named
         named.wake()
-        own = named.full_tensor if named.has_master_copy else self.copy_weights().__getitem__
+        # Separate master weights stay untouched, so they can restore the module. Otherwise that needs a copy.
+        own_weights = named.full_tensor if named.has_master_copy else self.copy_weights().__getitem__
         if weights is not None:
             named.compute_with(weights.__getitem__)
         elif self._common is not None:
@@ -181,9 +190,10 @@ class StageChecks:
         try:
             yield
         finally:
-            named.compute_with(own)
+            named.compute_with(own_weights)
             self._work.drop_graphs()
 
 
 def _changed(tensor: Tensor, change: Callable[[Array], Array] | None) -> Tensor:
+    """Apply a numpy function to a tensor's values. Without one, return the tensor itself."""
     return tensor if change is None else torch.from_numpy(change(tensor.detach().float().cpu().numpy())).to(tensor)

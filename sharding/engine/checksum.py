@@ -1,5 +1,7 @@
 """A checksum that a device computes from fp32 values where they are. It finds faults, but can be forged.
 
+Replicas that trust each other compare it instead of a hash, so no weight has to leave its device (`parameter_hash.py`).
+
 It is the sum of each element's bits times an odd weight of its row and one of its column, modulo 2^64. So a single
 wrong element always changes it, and the checksums of any pieces of a tensor add up to that of the whole.
 
@@ -32,7 +34,7 @@ def checksum(values: Tensor, piece: Piece, width: int = FLAT_WIDTH) -> Tensor:
     kernels = host_kernels(values)
     for bits_RC, row, column in _blocks(values.view(torch.int32), piece, width):
         rows, columns = bits_RC.shape
-        # They fit 32 bits, which processors multiply four times as fast.
+        # The columns' weights fit 32 bits, which CPUs multiply four times as fast.
         weights_C = (_odd_weights(column, column + columns, values.device) >> 32) | 1
         if kernels is not None:
             sums_R = torch.from_numpy(kernels.weighted_rows(bits_RC.numpy(), weights_C.int().numpy()))
@@ -45,16 +47,17 @@ def checksum(values: Tensor, piece: Piece, width: int = FLAT_WIDTH) -> Tensor:
 
 def _blocks(bits: Tensor, piece: Piece, width: int) -> Iterator[tuple[Tensor, int, int]]:
     """Yield the rest of a row, whole rows, and the beginning of a row, each with its first row and column."""
-    held = piece.columns or width
+    held_width = piece.columns or width
     element = piece.start
     while element < piece.stop:
-        left = piece.stop - element
-        columns = min(left, held - element % held)
-        rows = left // columns if columns == held else 1
+        remaining = piece.stop - element
+        columns = min(remaining, held_width - element % held_width)
+        rows = remaining // columns if columns == held_width else 1
         yield bits[element - piece.start :][: rows * columns].view(rows, columns), *divmod(piece.place(element), width)
         element += rows * columns
 
 
 def _odd_weights(start: int, stop: int, device: torch.device) -> Tensor:
+    """Return a pseudo-random odd int64 for each index. An odd factor cannot turn an error into 0 modulo 2^64."""
     mixed = torch.arange(start + 1, stop + 1, device=device) * _MIXER
     return ((mixed ^ (mixed >> 29)) * _MIXER) | 1

@@ -1,4 +1,9 @@
-"""What an engine needs of the state that the replicas of a stage have in common while they take local steps."""
+"""What an engine needs of the state that the replicas of a stage have in common while they take local steps.
+
+With local steps, each replica's weights drift away from the common ones until the round ends with an *outer step*,
+which applies the replicas' average change. This file has only the interface. The extension `sharding.local_steps`
+implements it.
+"""
 
 from __future__ import annotations
 

@@ -38,9 +38,9 @@ log = logging.getLogger("tessera.shards")
 
 COMPILER_ON_HOST = 2 << 30
 COMPILER_ON_CARD = 1 << 30
-"""The memory of the compiling process. This is assumed, not measured on a card."""
+"""The memory of the compiling process. This is assumed, not measured on a GPU."""
 LONGEST_LOAD_S = 15.0
-"""A kernel that takes longer to load was not in the cache. The others are then left, since passes have deadlines.
+"""A kernel that takes longer to load was not in the cache. Compilation then stops, as passes have deadlines.
 The first one has no limit: another version of torch may import more with it than `load_compiler` has."""
 COMPILER_MODULES = (
     "torch._dynamo",
@@ -58,7 +58,7 @@ class NotCompiledError(Exception):
 
 
 def check_compiler(spare_on_host: int, spare_on_card: int) -> None:
-    """Raise NotCompiledError unless a GPU's kernels can be compiled beside a shard that leaves this many bytes."""
+    """Raise NotCompiledError unless there is a compiler for the GPU, and these spare bytes are enough to run it."""
     if importlib.util.find_spec("triton") is None:
         raise NotCompiledError("torch has no compiler for this GPU (Triton)")
     if not any(map(shutil.which, (os.environ.get("CC") or "gcc", "clang"))):
@@ -68,7 +68,7 @@ def check_compiler(spare_on_host: int, spare_on_card: int) -> None:
 
 
 def load_compiler() -> None:
-    """Do what torch would do when it loads its first compiled kernel. It uses no device, so any thread may call it."""
+    """Import torch's compiler and hash its sources ahead of time. It uses no device, so any thread may call it."""
     # These names are private to torch. If one fails, the first kernel does that work, or reports the error.
     for module in COMPILER_MODULES:
         with contextlib.suppress(Exception):
@@ -150,7 +150,10 @@ class Compilation:
         self.is_done = False
 
     def _fill_cache(self) -> Iterator[None]:
-        """Yield while the other process compiles. It has a deadline of its own, and ends when this one does."""
+        """Start the compiling process, and yield until it has filled the cache.
+
+        That process has a deadline of its own, and ends when this one does.
+        """
         index = accelerator(self._shapes.device).selected()
         command = [sys.executable, "-m", kernel_trials.__name__, json.dumps(asdict(self._shapes)), str(index)]
         command += self._taken
@@ -159,12 +162,12 @@ class Compilation:
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment, start_new_session=True
             )
-            end = weakref.finalize(self, _end, process)
+            end_process = weakref.finalize(self, _end, process)
             loading = threading.Thread(target=load_compiler, name="load-compiler", daemon=True)
             loading.start()
             while process.poll() is None:
                 yield
-            end()
+            end_process()
             output.seek(0)
             outcome = output.read().decode(errors="replace").strip().rpartition("\n")[2]
         if outcome != DONE:
@@ -173,7 +176,7 @@ class Compilation:
             yield
 
     def _trials(self, *, must_be_faster: bool, longest_s: float = float("inf")) -> Iterator[None]:
-        """Yield after each kernel, and hand over the better ones at the end."""
+        """Compare each compiled kernel with the eager one, yielding after each. Then use those that are no slower."""
         fusions = Fusions()
         saved_s = defaultdict[str, float](float)
         for name, sample in self._shapes.samples():
@@ -186,6 +189,7 @@ class Compilation:
             is_first = not saved_s
             if not is_first and time.monotonic() - began > longest_s:
                 raise NotCompiledError("they take too long to load")
+            # Without `must_be_faster`, nothing is timed: every kernel saves 0 s, and so is chosen.
             saved_s[name] += seconds_of(eager, sample) - seconds_of(compiled, sample) if must_be_faster else 0
             del sample  # the next pass needs the memory
             yield

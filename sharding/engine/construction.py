@@ -1,4 +1,8 @@
-"""Builds what computes an engine's passes, in the way that the memory beside its weights and optimizer allows."""
+"""The last part of an engine's construction: it builds what computes the passes.
+
+`StageEngine` calls these functions once the weights and the optimizer have taken their memory. The memory that is left,
+the *room*, decides how gradients are summed and how many activations are kept.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ from sharding.zero.kept_weights import keep_gathered
 
 
 def connect_ranks(placement: Placement, updates: StageUpdates) -> None:
-    """Let all process groups take their memory. What the GPU then reports as free is there for the passes."""
+    """Connect all process groups now, so that the memory which the GPU then reports as free is there for the passes."""
     ranks = placement.ranks
     # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
     accelerator(placement.device).release_cache()
@@ -58,7 +62,8 @@ def build_weight_gradients(
 ) -> WeightGradients:
     """Return what computes the gradients of the stage's matrices, and adds them to the accumulator."""
     adds_products = placement.compute_type == "fp32" or accelerator(placement.device).widens_products()
-    # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
+    # Deferring a weight's gradient keeps both inputs of its matmul in memory, and they leave the cache meanwhile.
+    # So it is deferred only if the schedule has a use for that.
     at_once = placement.local.recomputes or spec.train.schedule != ScheduleName.ZERO_BUBBLE
     return WeightGradients(
         stage,
@@ -73,7 +78,7 @@ def build_weight_gradients(
 def divide_room(
     spec: EngineSpec, placement: Placement, stage: StageModule, sums: GradientSums, work: StepWork
 ) -> Callable[[], CardRoom]:
-    """Give the GPU's spare memory to the sums and to weights in FP8. Return what hands out the rest, on demand."""
+    """Reserve GPU memory for the sums and for FP8 weights. Return a factory of the `CardRoom` that has the rest."""
     run = placement.as_computed(spec)
 
     def room_beside(reserved_bytes: int) -> CardRoom:
@@ -134,16 +139,16 @@ def compile_kernels(
         return None
     if not on_cuda and (spec.local.compile == "auto" or not has_kernels(spec)):
         return None
-    computed = replace(spec.model, dtype=placement.compute_type)
+    model = replace(spec.model, dtype=placement.compute_type)
     tokens = spec.local.rank_tokens(spec.train.microbatch_size, spec.train.seq_len)
-    shapes = KernelShapes.of(computed, spec.stage, placement.ranks.tensor, tokens, spec.train.z_loss, placement.device)
+    shapes = KernelShapes.of(model, spec.stage, placement.ranks.tensor, tokens, spec.train.z_loss, placement.device)
     shapes = replace(shapes, has_fp8_products=placement.computes_on.has_fp8_products)
     fuse_update = updates.updater.fuse if on_cuda else None
     compilation = Compilation(shapes, stage.use_kernels, fuse_update, spec.taken_kernels)
     if spec.local.compile == "auto":
-        card = room()
+        gpu_room = room()
         ranks = spec.local.world_size  # each has a compiler of its own
-        compilation.compile_beside(ranks * card.host_bytes, card.spare_bytes(), ranks)
+        compilation.compile_beside(ranks * gpu_room.host_bytes, gpu_room.spare_bytes(), ranks)
     else:
         compilation.compile_now()
     return compilation

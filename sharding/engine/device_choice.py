@@ -1,4 +1,8 @@
-"""Chooses a shard's device and type, and explains what goes wrong with a GPU."""
+"""Chooses a shard's device and dtype, and explains what goes wrong with a GPU.
+
+A shard calls `choose_device` and `prepare_device` when it starts, so that an unusable GPU fails early and with a
+remedy. `explaining_memory` turns a later lack of memory into an error that names the settings which would help.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ from sharding.packages import NO_TORCHAO, has_torchao, torch_command
 
 GIB = 1 << 30
 BF16_WIDTH = 1024
-"""Narrower models stay in fp32 on a processor. Their products are much smaller than the one that is measured."""
+"""Narrower models stay in fp32 on a CPU. Their matmuls are much smaller than the one that is measured."""
 OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
 """CUDA, cuBLAS and the CPU's allocator raise plain RuntimeErrors with these words."""
 FULL_UNDER_WSL = "device not ready"
-"""The message with which the driver of Windows can report a card that is nearly full."""
+"""The message with which the driver of Windows can report a GPU that is nearly full."""
 
 
 def choose_device(kind: str) -> str:
@@ -39,9 +43,9 @@ def choose_device(kind: str) -> str:
 
 
 def check_gpu(index: int | None = None, device: str = "cuda") -> None:
-    """Compute one product on a GPU, by default the selected one. Raises UnusableGpuError.
+    """Compute one matmul on a GPU, by default the selected one. Raises UnusableGpuError.
 
-    torch calls a card available even if it has no kernels for it.
+    torch calls a GPU available even if it has no kernels for it.
     """
     try:
         with warnings.catch_warnings():
@@ -58,6 +62,7 @@ def check_gpu(index: int | None = None, device: str = "cuda") -> None:
 
 
 def _unusable(cause: str, device: str) -> UnusableGpuError:
+    """Return the error for a GPU on which torch has failed, with the remedy for its vendor and driver."""
     instead = "or set local.device=cpu"
     if accelerator(device) is APPLE:
         problem = f"torch {torch.__version__} cannot use Apple's GPU: {cause}"
@@ -91,9 +96,9 @@ def prepare_device(
     model: ModelConfig | None = None,
     decodes: Multiplier | None = None,
 ) -> Device:
-    """Try the selected device, and choose the type. A collective call: all ranks of a participant get the same type.
+    """Try the selected device, and choose the dtype. A collective call: all ranks of a participant get the same.
 
-    With a `model` that may gain by it, `auto` measures a processor: for training, or for the products of `decodes`.
+    On a CPU, `auto` times bf16 if the `model` may gain by it: for training, or for the matmuls of `decodes`.
     Raises UnusableGpuError and BusError, and ModuleNotFoundError for FP8 without torchao.
     """
     in_fp8 = local.dtype == "fp8" and decodes is None  # generation stays in bf16
@@ -106,7 +111,7 @@ def prepare_device(
     check_gpu(device=device)
     if local.world_size > 1:
         check_bus(device)
-    if is_wsl():  # there a full card raises no error, and Windows moves its memory into the machine's
+    if is_wsl():  # there a full GPU raises no error, and Windows moves its memory into the machine's
         accelerator(device).limit_to_free_memory()
     gpu = accelerator(device).properties()
     has_bf16 = _on_all_ranks(gpu.has_bf16, device, local) if local.dtype == "auto" else gpu.has_bf16
@@ -117,7 +122,10 @@ def prepare_device(
 
 
 def _may_gain_by_bf16(model: ModelConfig, *, trains: bool) -> bool:
-    """A processor's memory is checked for fp32. That is also enough for bf16, unless all weights are trained."""
+    """Whether bf16 is worth timing on a CPU: the model must be wide enough, and must not need more memory in bf16.
+
+    The memory was checked for fp32. That is also enough for bf16, unless all weights are trained.
+    """
     return (model.lora_rank > 0 or not trains) and model.hidden_size >= BF16_WIDTH
 
 
@@ -132,7 +140,7 @@ def _on_all_ranks(holds: bool, device: str, local: LocalConfig) -> bool:
 def is_out_of_memory(error: BaseException) -> bool:
     """Whether an error says that a device has no memory left."""
     words = (*OUT_OF_MEMORY, FULL_UNDER_WSL) if is_wsl() else OUT_OF_MEMORY
-    return isinstance(error, MemoryError | torch.OutOfMemoryError) or any(one in str(error) for one in words)
+    return isinstance(error, MemoryError | torch.OutOfMemoryError) or any(phrase in str(error) for phrase in words)
 
 
 @contextmanager

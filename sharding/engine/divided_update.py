@@ -1,5 +1,8 @@
 """The update of a stage that several local ranks share.
 
+The *master weights* are the fp32 copy that the optimizer updates, and ZeRO may divide them among the ranks.
+`StageUpdates.step` calls this file to bring each element of the gradient to the rank that has its master weight.
+
 Each rank has a contiguous part of the gradient, and needs that of its master weights. Under ZeRO 1 and 2 these are
 nearly the same elements, so hardly anything travels. The same holds for a gradient that is still in slices.
 Muon and custom optimizers need whole parameters: each goes to the one rank that owns it, and its result from there to
@@ -39,14 +42,14 @@ class DividedUpdate:
     """Does the work between `WeightUpdate.begin` and `end`. All ranks must make the same calls.
 
     Args:
-        shapes: of the trained parameters.
-        parts: of the flat gradient.
+        shapes: the full shapes of the trained parameters.
+        parts: how the ranks divide the flat gradient.
         named: has the master weights.
-        updater: writes to them.
+        updater: writes to the master weights.
         matrices: computes Muon's updates.
         custom: a custom optimizer, which steps all parameters.
         ranks: the local ranks.
-        device: that they send from.
+        device: the device that the ranks send from.
         is_partitioned: whether ZeRO divides the master weights among the copies.
     """
 
@@ -94,6 +97,7 @@ class DividedUpdate:
 
     def step(self, gradient: Tensor | SlicedGradient, factor: float, lr: float) -> None:
         """Update with `factor` times a gradient, given this rank's part of the flat vector or its slices."""
+        # Every rank needs whole gradients if it has all master weights, or has to estimate unknown second moments.
         gathers = self._is_replicated or self._named.has_unknown_moments
         read: Read
         if isinstance(gradient, SlicedGradient) and not gathers:
@@ -110,6 +114,7 @@ class DividedUpdate:
         else:
             for name, values in routes.to_masters.run(read):
                 self._updater.update_own(name, values, factor)
+        # Muon: each owner computes the updates of its matrices, which then go to the ranks with the master weights.
         for name, values in routes.to_owners.run(read):
             self._matrices.take(name, moved(values, self._device).view(self._shapes[name]) * factor)
         updates = self._matrices.own_updates()
@@ -121,6 +126,7 @@ class DividedUpdate:
         return flat[here]
 
     def _step_gathered(self, gradient: Read, factor: float) -> None:
+        """Give every rank the whole gradient of each parameter without an owner, and update with it."""
         for name, values in gather_whole(self._elementwise, gradient, self._rank, self._device):
             whole = values.view(self._shapes[name])
             self._named.complete_moments(name, whole, factor)
@@ -129,6 +135,7 @@ class DividedUpdate:
     def _step_custom(
         self, custom: CustomUpdates, own_gradients: Iterator[tuple[str, Tensor]], factor: float, lr: float
     ) -> None:
+        """Bring weights and gradients to their owners, run the custom optimizer there, and send the results back."""
         weights = {}
         gradients = {}
         for name, values in self._weights_to_owners.run(self._named.own_piece):

@@ -122,7 +122,7 @@ class StageEngine(Engine):
     sums: GradientSums
     """Whether ranks with the same slices exchange gradients once a step, or in buckets."""
     slower_way: str
-    """What a lack of memory costs this shard, as the end of a sentence about its participant; mostly empty."""
+    """The end of a warning that says how a lack of memory slows this shard down; usually empty."""
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
@@ -206,15 +206,16 @@ class StageEngine(Engine):
         self.calibration: CalibrationStep = CalibrationStep(self._passes, self._ranks)
         self.pairs: StagePairs = StagePairs(self._passes, preference, plan, self._work, self._ranks)
         self._finished_sums: PassSums | None = None
-        """Those of the microbatch whose backward pass has run last."""
+        """The named sums of the microbatch whose backward pass has run last."""
 
     def _set_up_averages(self, placement: Placement, shapes: dict[str, tuple[int, ...]]) -> None:
         """Choose the device that prepares what replicas exchange, and make the common state of local steps."""
         spec = self.spec
         local_steps = spec.averaging.has_local_steps
+        # Only local steps, rounded averages and codecs that learn compute anything from an average.
         averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
         self._averages_on = averaging_device(self.device) if averages else "cpu"
-        """The device that rounds, and on which the codecs learn."""
+        """The device that rounds this replica's part of an average, and on which the codecs learn."""
         self._has_weights_on_card = self._averages_on != "cpu" and placement.local.offload == "none"
         self._exported: ExportedPart | None = None
         self._common: CommonState | None = None
@@ -257,6 +258,7 @@ class StageEngine(Engine):
         The codec `transform` needs the labels at all stages.
         """
         self._between_passes()
+        # A pass that keeps nothing is for validation, where the microbatch's index chooses the coding. -1 is training.
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
         keep = keep and not self.spec.codec_steps.scores(key[0])
         stage_input = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
@@ -329,10 +331,11 @@ class StageEngine(Engine):
             return float(self._passes.loss(stage_input, labels_BT, columns_BTW))
 
     def sending_from_device(self) -> AbstractContextManager[None]:
-        """Meanwhile, passes return the device's tensors in the place of arrays. They always take both."""
+        """Make passes return device tensors instead of arrays inside this context. They always accept both."""
         return self._codecs.sending_from_device()
 
     def _new_sums(self, step: int, labels_BT: Array | None, rows: int, tokens: TokenShare | None) -> PassSums:
+        """Return the collector of a training pass's named sums, for this rank's rows and tokens."""
         train = self.steering.at(step).train
         if self._ranks.tokens.size == 1:
             return PassSums(labels_BT, train.num_microbatches)
@@ -347,10 +350,10 @@ class StageEngine(Engine):
         if self.compilation is not None:
             self.compilation.advance()
 
-    def _probed(self, given: StageInput, key: Key) -> StageInput:
+    def _probed(self, stage_input: StageInput, key: Key) -> StageInput:
         """Return the input of a training pass, with the probe if a measurement is due."""
         probe = self.probe.for_pass(key[0])
-        return given if probe is None else replace(given, context=replace(given.context, probe=probe))
+        return stage_input if probe is None else replace(stage_input, context=replace(stage_input.context, probe=probe))
 
     def _differentiate(
         self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = (), *, count: bool = True
@@ -424,6 +427,7 @@ class StageEngine(Engine):
         return self._export(self._accumulator.export(), out)
 
     def _export(self, flat: Tensor, out: Array | None) -> Array:
+        """Copy a flat vector to the host. If the GPU rounds averages, also keep it there for `take_exported`."""
         if self._averages_on != "cpu" and self._ranks.slices.size == 1:  # otherwise it would keep a copy alive
             self._exported = ExportedPart(flat, is_whole=self._ranks.world_size == 1)
         return to_host(flat, out)
@@ -489,7 +493,7 @@ class StageEngine(Engine):
     def _learn(self, average: Tensor) -> None:
         """Give the codecs their sums, which follow the parameters in the flat gradient."""
         for name, sums in self._accumulator.parts.all_gather(average, self._codecs.slices, self.device):
-            # A holder hardly ever encodes, so the next round need not wait for its codecs.
+            # A dormant shard only applies others' averages and hardly ever encodes, so the next round need not wait.
             self._codecs.take(name, sums, self._averages_on, in_background=self._named.is_dormant)
 
     def move_biases(self, signs: LoadSigns, steps: int) -> None:
@@ -511,7 +515,7 @@ class StageEngine(Engine):
         self._clear()
 
     def forget_moments(self) -> None:
-        """Let the inner optimizer begin anew, as that of a newcomer does. A collective call."""
+        """Reset the inner optimizer's moments to those of a newcomer. A collective call."""
         self._named.forget_moments()
 
     def _clear(self) -> None:
@@ -567,7 +571,7 @@ class StageEngine(Engine):
         assert self._common is not None
         norm = self.inner_step(step + length - 1)
         self._exported = None
-        if not self._work.counted:  # the memory of the gradients stays untouched, so a holder never gets it
+        if not self._work.counted:  # leave the gradients' memory untouched, so that an idle shard never pages it in
             self._exported = ExportedPart(torch.empty(0), is_whole=False)
             zeros: Array = host_tensor(self.gradient_length, out).zero_().numpy()
             return zeros
@@ -581,7 +585,7 @@ class StageEngine(Engine):
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
         self._common.write_difference(flat, share)
-        if not math.isfinite(norm or 0.0):  # the weights lack counted work, so they must not pass for a part
+        if not math.isfinite(norm or 0.0):  # the inner step was skipped, so NaN marks this export as unusable
             flat.fill_(math.nan)
         array: Array = flat.numpy()
         return array
@@ -659,7 +663,7 @@ class StageEngine(Engine):
 
     @property
     def resumed_state(self) -> CheckpointState | EvaluationWeights:
-        """What takes the tensors of a checkpoint. `saved_name` says what each is called there."""
+        """The object that loads a checkpoint's tensors. `saved_name` says what each is called there."""
         evaluation = self.evaluation
         return evaluation if isinstance(evaluation, EvaluationWeights) else CheckpointState(self)
 
@@ -679,7 +683,7 @@ class StageEngine(Engine):
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Compute with the weights of `evaluation` meanwhile. Nothing else may read the state. A collective call."""
+        """Compute with the `evaluation` weights in this context. Nothing else may read the state. A collective call."""
         if not self._named.has_ema:
             assert self.evaluation is not None
             with self.checks.using_weights(dict(self.evaluation.full_parameters())):
@@ -739,7 +743,7 @@ class StageEngine(Engine):
         return self._hash()
 
     def parameter_checksum(self) -> str:
-        """Return what `parameter_hash` proves against faults only, from the weights where they are."""
+        """Return a checksum of the weights, computed where they are. Unlike the hash, it guards only against faults."""
         return self._hash.checksum(self._shapes)
 
 
@@ -756,5 +760,8 @@ class CheckpointState:
 
 
 def _on_host(message: Arrays) -> Arrays:
-    """Return a message to keep. A direct link's is dense, so nothing reads it again, and it would fill the device."""
+    """Return a message to keep for the backward pass, or () if it is a device tensor from a direct link.
+
+    Such a message is dense, so nothing reads it again, and keeping it would fill the device.
+    """
     return () if isinstance(cast(object, message[0]), Tensor) else message

@@ -1,5 +1,7 @@
 """Gives validation, checkpoints and answers the evaluation weights of an optimizer with modes.
 
+An optimizer *with modes* has `train()` and `eval()`, and evaluates with other weights than it trains with.
+
 The engine itself, and so hashes, snapshots and joiners, always has the training weights. The others are computed from
 those and the optimizer's state when they are needed (`sharding.optimizers.modes`).
 """
@@ -27,13 +29,13 @@ class State(Protocol):
 
 
 class EvaluationWeights:
-    """All calls are collective. As a `State`, it is the engine's as checkpoints have it.
+    """Presents the engine's state as checkpoints have it. All calls are collective.
 
-    There, `model.<parameter>` has the evaluation weights, so that whatever reads a model gets them. The training
+    In these, `model.<parameter>` has the evaluation weights, so that whatever reads a model gets them. The training
     weights come right before, as a part of the optimizer's state, and a resume goes on from them exactly.
 
     Args:
-        state: the engine's.
+        state: the engine's state.
         named: has the training weights.
         updates: has the optimizer.
     """
@@ -43,6 +45,7 @@ class EvaluationWeights:
         self._named = named
         self._updates = updates
         self._parameters = {tensor_name(MODEL, name): name for name in updates.names}
+        # The name of each parameter's evaluation weights in a checkpoint -> that of its training weights.
         self._twins = {tensor: tensor_name(TRAINING_WEIGHTS, name) for tensor, name in self._parameters.items()}
 
     def full_parameters(self) -> Iterator[tuple[str, Tensor]]:
@@ -52,12 +55,12 @@ class EvaluationWeights:
 
     def state_inventory(self) -> tuple[StateSlice, ...]:
         """Return the slices that `named_state` yields, in its order, without values."""
-        found = []
+        inventory = []
         for piece in self._state.state_inventory():
             if piece.name in self._twins:
-                found.append(replace(piece, name=self._twins[piece.name]))
-            found.append(piece)
-        return tuple(found)
+                inventory.append(replace(piece, name=self._twins[piece.name]))
+            inventory.append(piece)
+        return tuple(inventory)
 
     def named_state(self, names: Collection[str] | None = None) -> Iterator[tuple[StateSlice, Tensor]]:
         """Yield the tensors in `names`, or all; see `StageEngine.named_state`."""
@@ -78,6 +81,7 @@ class EvaluationWeights:
         self._state.load_named_state(None if tensors is None else self._for_training(tensors))
 
     def _for_training(self, tensors: Iterable[tuple[SliceAddress, Tensor]]) -> Iterator[tuple[SliceAddress, Tensor]]:
+        """Yield a checkpoint's tensors, with the training weights in the place of the evaluation weights."""
         twins = set(self._twins.values())
         waiting: dict[str, Tensor] = {}
         for address, values in tensors:

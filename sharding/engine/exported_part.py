@@ -1,4 +1,6 @@
-"""What a card does with a replica's part of an average, so that the host need not read it: its norm, and its rounding.
+"""Computes on the GPU the norm and the quantization of what a replica contributes to an average.
+
+The engine has exported these values to the host, but still has them on the GPU. So the host need not read them again.
 
 `actors/rounding/blocks.py` defines the rounding. Here, each operation rounds once and each sum has a fixed
 order, that of the host's compiled loops. So the bytes are the same on every device.
@@ -23,7 +25,7 @@ from sharding.optimizers.reproducible import CHUNK, square_root
 
 @dataclass(frozen=True)
 class Quantizer:
-    """Code and level of each step of a grid, whose middle is zero."""
+    """Lookup tables with the code and the decoded level of each step of a grid, whose middle is zero."""
 
     bits: int
     steps: int
@@ -34,7 +36,7 @@ class Quantizer:
 
 @dataclass(frozen=True)
 class ExportedPart:
-    """The values of an engine's last export, as its card has them. They last until the engine's next call."""
+    """The values of an engine's last export, as its GPU has them. They last until the engine's next call."""
 
     values: Tensor
     """Empty if they are all zero."""
@@ -62,6 +64,7 @@ class ExportedPart:
 def round_groups(x_GBM: Tensor, signs_GN: Tensor, quantizer: Quantizer) -> tuple[Tensor, Tensor]:
     """Return the packed codes [G, N] and the scales [G, B]. Signs and codes of a group are in the order [M, B]."""
     device = x_GBM.device
+    # Normalize each block, flip its signs at random and rotate it, so that its values are about normally distributed.
     largest_GB = x_GBM.abs().amax(-1)
     y_GMB = (x_GBM.mT / largest_GB.unsqueeze(1)).contiguous()
     sign_places = torch.arange(7, -1, -1, device=device).to(torch.uint8)
@@ -69,16 +72,19 @@ def round_groups(x_GBM: Tensor, signs_GN: Tensor, quantizer: Quantizer) -> tuple
     y_GMB = torch.where(is_negated_GMB, -y_GMB, y_GMB)
     squares_GB = _sum_in_order(y_GMB * y_GMB)
     y_GMB = _rotated(y_GMB)
+    # The unnormalized rotation makes a block's norm its standard deviation. Find each value's place on the grid.
     steps_GB = torch.full_like(squares_GB, quantizer.steps) / square_root(squares_GB)
     count = len(quantizer.code_of)
     places = (y_GMB * steps_GB.unsqueeze(1)).add_(count // 2).nan_to_num_(0).clamp_(0, count - 1).int().view(-1)
     levels_GMB = torch.from_numpy(quantizer.level_of).to(device).index_select(0, places).view(y_GMB.shape)
+    # With this scale, the decoded block's projection onto the original block is that block itself.
     scales_GB = largest_GB * (squares_GB / _sum_in_order(levels_GMB.mul_(y_GMB)))
     codes = torch.from_numpy(quantizer.code_of).to(device).index_select(0, places)
     return _packed(codes, quantizer.bits).view(len(x_GBM), -1), scales_GB.masked_fill_(largest_GB == 0, 0)
 
 
 def _sum_in_order(x_GMB: Tensor) -> Tensor:
+    """Sum over M from first to last. `torch.sum` has no fixed order."""
     total_GB, *others = x_GMB.unbind(1)
     total_GB = total_GB.clone()
     for other_GB in others:

@@ -19,6 +19,8 @@ from sharding.parallel.local_ranks import LocalRanks
 
 @dataclass
 class _Bucket:
+    """A buffer of packed gradients, and the reductions that are under way for it."""
+
     values: Tensor
     filled: int = 0
     runs: list[tuple[int, int]] = field(default_factory=list)
@@ -29,13 +31,15 @@ class _Bucket:
 
 
 class GradientBuckets:
-    """All ranks that hold the same slices must make the same calls, in the same order.
+    """Packs gradients into buckets, and reduces each range to the rank that keeps its sum.
+
+    All ranks that hold the same slices must make the same calls, in the same order.
 
     Args:
         parts: how the sum is divided among them.
         total: this rank's part of the sum.
         ranks: the local ranks.
-        size: the values of a bucket.
+        size: the number of values in a bucket.
     """
 
     def __init__(self, parts: RankParts, total: Tensor, ranks: LocalRanks, size: int) -> None:
@@ -69,7 +73,7 @@ class GradientBuckets:
                     self._send(bucket)
 
     def _send(self, bucket: _Bucket) -> None:
-        """Begin to reduce a bucket. The one before it lends its memory to the next."""
+        """Start to reduce a bucket. Then finish the previous bucket, and reuse its memory for the next."""
         stops = [first for _, first in bucket.runs[1:]] + [bucket.filled]
         group = self._ranks.copies.processes
         for (rank, first), stop in zip(bucket.runs, stops, strict=True):
@@ -97,6 +101,7 @@ class GradientBuckets:
 
 
 def _add_to_sum(bucket: _Bucket) -> None:
+    """Wait for a bucket's reductions, and add this rank's ranges to its sum."""
     for call in bucket.calls:
         call.wait()
     for packed, total, to_zero in bucket.own:

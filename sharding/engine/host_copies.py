@@ -1,6 +1,6 @@
-"""Large copies between the machine's memory and a GPU, block by block through pinned memory.
+"""Large copies between host memory and a GPU, block by block through pinned memory.
 
-The bus moves one block while the processor works on the next. So a few blocks are pinned, however large a stage is.
+The bus moves one block while the CPU works on the next. So a few blocks are pinned, however large a stage is.
 torch keeps them for the next copy, and gives none out again before the bus is done with it.
 """
 
@@ -19,7 +19,7 @@ BLOCK = 1 << 22
 
 
 def host_blocks(values: Tensor) -> Iterator[Tensor]:
-    """Yield the elements of a flat tensor in order, in the machine's memory. Do not write to them."""
+    """Yield the elements of a flat tensor in order, in host memory. Do not write to them."""
     if values.is_cpu:
         yield values
         return
@@ -44,9 +44,9 @@ def copy_values(target: Tensor, source: Tensor) -> Tensor:
             block.copy_(arrived)
     else:
         gpu = accelerator(target.device)
-        for block, given in zip(torch.split(flat, BLOCK), torch.split(values, BLOCK), strict=True):
-            staged = _staging(given, target).copy_(given)
-            gpu.record_event(target.device)()  # wait, or the processor would pin ever more blocks
+        for block, source_block in zip(torch.split(flat, BLOCK), torch.split(values, BLOCK), strict=True):
+            staged = _staging(source_block, target).copy_(source_block)
+            gpu.record_event(target.device)()  # wait, or the CPU would pin ever more blocks
             block.copy_(staged, non_blocking=gpu.has_streams)
     return target
 
@@ -59,17 +59,18 @@ def moved(values: Tensor, device: torch.device | str) -> Tensor:
 
 
 def host_tensor(length: int, out: Array | None) -> Tensor:
-    """Return room for this many fp32 values in the machine's memory: `out`, if there is one."""
+    """Return a host tensor for this many fp32 values: a view of `out`, if there is one."""
     return torch.empty(length, dtype=torch.float32) if out is None else torch.from_numpy(out)
 
 
 def to_host(flat: Tensor, out: Array | None) -> Array:
-    """Return an fp32 copy of a flat tensor in the machine's memory, in `out` if there is one."""
+    """Return an fp32 copy of a flat tensor in host memory, in `out` if there is one."""
     array: Array = copy_values(host_tensor(len(flat), out), flat).numpy()
     return array
 
 
 def _staging(like: Tensor, on_gpu: Tensor) -> Tensor:
+    """Return a host buffer with the shape of `like` and the dtype of `on_gpu`, pinned if the device supports that."""
     return torch.empty(like.shape, dtype=on_gpu.dtype, pin_memory=accelerator(on_gpu.device).pins)
 
 

@@ -1,6 +1,6 @@
-"""Activations of microbatches in flight, which wait in the machine's memory instead of the GPU's.
+"""Moves activations from the GPU to host memory while their microbatch waits for its backward pass.
 
-With activation checkpointing they do, unless `CardRoom` has room for them: only the input of each block is copied, on a
+With checkpointing they always move, unless `CardRoom` has room for them: only the input of each block is copied, on a
 stream of its own. Without it, a block keeps about twenty times as much, so they move only when the GPU is nearly full.
 
 torch rounds each pinned block up to a power of two, which the estimate counts for rows of the full length. It also
@@ -29,7 +29,7 @@ class HostStash:
 
     Args:
         module: its parameters stay where they are.
-        device: that computes.
+        device: the device that computes.
         free: returns the free share of the device's memory.
     """
 
@@ -40,6 +40,7 @@ class HostStash:
 
     @property
     def _always(self) -> bool:
+        """Whether activations move however much memory is free: on a GPU with activation checkpointing."""
         return self._device != "cpu" and bool(getattr(self._module, "activation_checkpointing", False))
 
     def put_aside(self, *tensors: Tensor) -> tuple[Tensor, ...]:
@@ -47,15 +48,18 @@ class HostStash:
 
         The tensors themselves have to stay, because the backward pass begins and ends at them.
         """
-        values = tuple(accelerator(one.device).offload(one.detach()) for one in tensors if self._always)
-        for one in tensors if values else ():
-            one.data = one.new_empty(()).expand(one.shape)
+        values = tuple(accelerator(tensor.device).offload(tensor.detach()) for tensor in tensors if self._always)
+        if not values:
+            return values
+        for tensor in tensors:
+            # One element, broadcast to the old shape, replaces the storage.
+            tensor.data = tensor.new_empty(()).expand(tensor.shape)
         return values
 
     def bring_back(self, values: Sequence[Tensor], *tensors: Tensor) -> None:
         """Undo `put_aside`."""
-        for kept, one in zip(values, tensors, strict=False):
-            one.data = accelerator(one.device).fetch(kept, one.device)()
+        for kept, tensor in zip(values, tensors, strict=False):
+            tensor.data = accelerator(tensor.device).fetch(kept, tensor.device)()
 
     def during_loss(self) -> AbstractContextManager[None]:
         """Move the inputs of the last stage's blocks. Its backward pass follows at once, so nothing else has to."""
@@ -67,7 +71,7 @@ class HostStash:
         if not self._always and self._free(self._device) >= MIN_FREE:
             yield
             return
-        parameters = {one.untyped_storage().data_ptr() for one in self._module.parameters()}
+        parameters = {parameter.untyped_storage().data_ptr() for parameter in self._module.parameters()}
         newest: _Offloaded | None = None
 
         def pack(tensor: Tensor) -> Any:
@@ -86,7 +90,7 @@ class HostStash:
 
 
 class _Offloaded:
-    """A tensor in the machine's memory. The backward pass needs the one `before` it next, which is fetched ahead."""
+    """A tensor in host memory. The backward pass needs the one `before` it next, which is fetched ahead."""
 
     def __init__(self, values: Tensor, device: torch.device, before: _Offloaded | None = None) -> None:
         self._values = values

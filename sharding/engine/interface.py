@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class StateOwner(Protocol):
-    """Says how a stage's state is saved and loaded: as it is, and by one rank."""
+    """Says how a stage's state is saved and loaded. By default, one rank has it all, and no tensor is renamed."""
 
     own_state: OwnState | None = None
     """Saves and loads this rank's part of the state. Without it, rank 0 has the whole."""
@@ -30,12 +30,12 @@ class StateOwner(Protocol):
 
     @property
     def checkpoint_state(self) -> Any:
-        """Has `state_inventory` and `named_state` as checkpoints have them."""
+        """The object whose `state_inventory` and `named_state` give the state as checkpoints have it."""
         return self
 
     @property
     def resumed_state(self) -> Any:
-        """Has the `load_named_state` that takes the tensors of a checkpoint."""
+        """The object whose `load_named_state` loads the tensors of a checkpoint."""
         return self
 
     def saved_name(self, tensor: str, saved: Collection[str]) -> str:
@@ -48,7 +48,7 @@ class Engine(StateOwner, Protocol):
 
     device: str = "cpu"
     slower_way: str = ""
-    """What a lack of memory costs this shard, as the end of a sentence about its participant."""
+    """The end of a warning that says how a lack of memory slows this shard down; usually empty."""
     compilation: Compilation | None = None
     """Chooses between eager and compiled kernels, if the engine compiles them."""
     tests_inputs: bool = False

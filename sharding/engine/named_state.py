@@ -1,5 +1,8 @@
 """One shard's state as named tensors, independent of pipeline partition, ZeRO stage, dtype and number of ranks.
 
+Snapshots, checkpoints and joiners read and write the state through these names. A *kind* is one sort of state, such as
+the weights or a moment. A *dormant* shard only applies the averages of others, so it has no moments until `wake`.
+
 `model.<parameter>` is the fp32 value (the master weight of a bf16 model), `optimizer.<kind>.<parameter>` the optimizer
 state of each element, such as `exp_avg`, and `optimizer.step.<parameter>` AdamW's step count, a scalar. The tensors
 of a parameter are adjacent, and parameters are in the order of the layers: a stage of another layout reads one range.
@@ -91,7 +94,7 @@ def tensor_name(kind: str, parameter: str) -> str:
 
 
 def whole_slice(kind: str, parameter: str, shape: tuple[int, ...]) -> StateSlice:
-    """Return all of that tensor."""
+    """Return the slice that covers all of one kind of state of a parameter."""
     return StateSlice(tensor_name(kind, parameter), "float32", shape, (0,) * len(shape), shape)
 
 
@@ -109,6 +112,7 @@ def initial_state(
 
 
 def _unlearned(kind: str) -> float:
+    """Return the value that a moment has before the optimizer has seen any gradient."""
     return UNKNOWN if kind == SECOND_MOMENT else 0.0
 
 
@@ -123,7 +127,7 @@ class NamedState:
     Args:
         parameters: the engine's parameters by name, in the order of the module.
         optimizer: the optimizer that DeepSpeed returned.
-        config: its settings.
+        config: the optimizer's settings.
         slices: what this rank holds of each parameter; all of it without tensor parallelism.
         world_size: number of ranks in the process group, the participant's local devices.
         matrices: has the optimizer state of the parameters that are in it.
@@ -155,7 +159,7 @@ class NamedState:
         self._slices = dict(slices)
         self._inner = getattr(optimizer, "optimizer", optimizer)
         self._matrices = matrices or MatrixUpdates({}, 0.0)
-        self._kinds = {name: state_kinds(config, name, one.shape) for name, one in slices.items()}
+        self._kinds = {name: state_kinds(config, name, slice_.shape) for name, slice_ in slices.items()}
         self._beta2 = config.beta2
         self._unknown: set[str] = set()
         """Parameters whose second moment has `UNKNOWN` elements."""
@@ -179,20 +183,22 @@ class NamedState:
         for name, held in self._slices.items():
             kinds = self._kinds[name]
             weights = WEIGHTS if self.has_ema else (MODEL,)
-            for kind in (*weights, *(kinds if moments else ()), *((STEP,) if _counts_steps(kinds) else ())):
+            moment_kinds = kinds if moments else ()
+            step_kinds = (STEP,) if _counts_steps(kinds) else ()
+            for kind in (*weights, *moment_kinds, *step_kinds):
                 yield whole_slice(kind, name, () if kind == STEP else held.shape), kind, name
             if moments and self._custom is not None:
                 yield whole_slice(self._custom.kind, name, self._custom.state_shape(name)), self._custom.kind, name
 
     def inventory(self) -> tuple[StateSlice, ...]:
         """Return the slices that `export` yields, in its order, without values."""
-        return tuple(one for one, _, _ in self.entries())
+        return tuple(whole for whole, _, _ in self.entries())
 
     def holdings(self, *, moments: bool = True) -> Iterator[tuple[StateSlice, Holding]]:
         """Yield each tensor of `entries` with the way in which the ranks hold it."""
         steps = cache(self._step_count)
-        for one, kind, name in self.entries(moments=moments):
-            yield one, OwnedTensor(None, lambda: torch.tensor(steps())) if kind == STEP else self.holding(name, kind)
+        for whole, kind, name in self.entries(moments=moments):
+            yield whole, OwnedTensor(None, lambda: torch.tensor(steps())) if kind == STEP else self.holding(name, kind)
 
     def holding(self, name: str, kind: str) -> Holding:
         """Return how the ranks hold a parameter's weights or one of its moments."""
@@ -215,9 +221,9 @@ class NamedState:
         The values may share the engine's memory: do not write to them, and copy them before the next update.
         """
         steps = cache(self._step_count)  # it looks at every parameter, and a mixture of experts has thousands
-        for one, kind, name in self.entries():
-            if names is None or one.name in names:
-                yield one, torch.tensor(steps()) if kind == STEP else self.full_tensor(name, kind)
+        for whole, kind, name in self.entries():
+            if names is None or whole.name in names:
+                yield whole, torch.tensor(steps()) if kind == STEP else self.full_tensor(name, kind)
 
     def full_tensor(self, name: str, kind: str = MODEL) -> Tensor:
         """Return one kind of state of a parameter in full, fp32 on the CPU. A collective call.
@@ -284,21 +290,21 @@ class NamedState:
         Raises ValueError when a tensor is missing, unknown, duplicate or of another shape, and when step counts
         differ. The state is then partly replaced.
         """
-        missing = {one.name: one for one, _, _ in self.entries(moments=moments) if one.name not in left_out}
-        kinds = {one.name: (kind, name) for one, kind, name in self.entries(moments=moments)}
+        missing = {whole.name: whole for whole, _, _ in self.entries(moments=moments) if whole.name not in left_out}
+        kinds = {whole.name: (kind, name) for whole, kind, name in self.entries(moments=moments)}
         self._unknown.clear()
         if self._custom is not None:
             self._custom.forget()
         steps: set[float] = set()
-        for given, values in tensors:
-            expected = missing.pop(given.name, None)
+        for address, values in tensors:
+            expected = missing.pop(address.name, None)
             if expected is None:
-                raise ValueError(f"tensor {given.name!r} is not part of this stage's state, or is a duplicate.")
-            if tuple(values.shape) != expected.sizes or given.offsets != expected.offsets:
-                found = f"{tuple(values.shape)} at {given.offsets}"
+                raise ValueError(f"tensor {address.name!r} is not part of this stage's state, or is a duplicate.")
+            if tuple(values.shape) != expected.sizes or address.offsets != expected.offsets:
+                actual = f"{tuple(values.shape)} at {address.offsets}"
                 wanted = f"{expected.sizes} at {expected.offsets}"
-                raise ValueError(f"tensor {given.name!r} has shape {found} instead of {wanted}.")
-            kind, name = kinds[given.name]
+                raise ValueError(f"tensor {address.name!r} has shape {actual} instead of {wanted}.")
+            kind, name = kinds[address.name]
             if kind == STEP:
                 steps.add(float(values))
             else:
@@ -316,7 +322,7 @@ class NamedState:
         self._unknown.update(parameters)
 
     def set_step_count(self, count: float) -> None:
-        """Set how many updates the optimizer has behind it."""
+        """Set the number of updates that the optimizer has made."""
         for name in self._fragments:
             if _counts_steps(self._kinds[name]) and not self.is_dormant:
                 self._optimizer_state(name)[STEP] = torch.tensor(float(count))
@@ -328,7 +334,9 @@ class NamedState:
             self._custom.forget()
             return
         self._matrices.forget()
-        for _, kind, name in () if self.is_dormant else self.entries():
+        if self.is_dormant:
+            return
+        for _, kind, name in self.entries():
             if kind in (*WEIGHTS, STEP) or name in self._matrices:
                 continue
             if kind == SECOND_MOMENT:
@@ -342,7 +350,7 @@ class NamedState:
             parameter.data = weights(name)
 
     def wake(self) -> None:
-        """A dormant state has no moments, and borrows its weights. Give it its own, so that it can take steps."""
+        """Give a dormant state, which borrows its weights, its own weights and moments, so that it can take steps."""
         if self.is_dormant:
             self.borrow_weights(lambda name: self._parameters[name].data.clone())
             self.is_dormant = False
@@ -374,8 +382,8 @@ class NamedState:
             state = self._optimizer_state(name)
             least = typical_square(gradient, scale)
             own = fragment.of_parameter(self._slices[name].of(gradient))
-            for given, moment in chunks(own, fragment.of_master(state[SECOND_MOMENT])):
-                fill_unknown(moment, second_moment_from(given * scale, self._beta2, float(state[STEP]) - 1, least))
+            for chunk, moment in chunks(own, fragment.of_master(state[SECOND_MOMENT])):
+                fill_unknown(moment, second_moment_from(chunk * scale, self._beta2, float(state[STEP]) - 1, least))
         self._unknown.discard(name)
 
     @torch.no_grad()
@@ -435,6 +443,7 @@ class NamedState:
         return max((float(self._inner.state.get(m, {}).get(STEP, 0.0)) for m in masters.values()), default=0.0)
 
     def _put(self, name: str, kind: str, values: Tensor) -> None:
+        """Write this rank's part of one kind of state of a parameter, given its whole values."""
         if kind not in WEIGHTS and self.is_dormant:
             return
         if kind not in WEIGHTS and self._custom is not None:
@@ -443,6 +452,7 @@ class NamedState:
         if kind not in WEIGHTS and name in self._matrices:
             self._matrices.set_momentum(name, values)
             return
+        # A real second moment is never negative, so a sign bit marks `UNKNOWN`.
         if kind == SECOND_MOMENT and values.signbit().any():
             self._unknown.add(name)
         fragment = self._fragments.get(name)

@@ -1,5 +1,9 @@
 """Each of several local ranks saves and loads its own part of the stage's state, so that no tensor is put together.
 
+A rank's *share* is what it saves or loads of a tensor. Where that is not the piece which it holds, the ranks exchange
+elements, one *window* of rows at a time (`state_shares.py`). A *twin* is the tensor in which a checkpoint keeps a
+parameter's training weights beside its evaluation weights (`evaluation_weights.py`).
+
 The parts are slices of the tensors of `named_state`. So a state that any number of ranks has saved fits any other.
 """
 
@@ -72,7 +76,7 @@ class OwnState:
         with_modes: the optimizer, if checkpoints have its `EvaluationWeights`.
         renamed: the name that a checkpoint has for each tensor that has another one there.
         ranks: the local ranks.
-        device: that they send from.
+        device: the device that the ranks send from.
     """
 
     def __init__(
@@ -111,15 +115,15 @@ class OwnState:
     # Saving
 
     def copy(self, commit: int, names: Collection[str], *, for_checkpoint: bool = False) -> _Slices:
-        """Return this rank's slices of these tensors in the machine's memory, in the order of the inventory.
+        """Return this rank's slices of these tensors in host memory, in the order of the inventory.
 
         The slices of all ranks cover the tensors exactly once, and each is a range of its flattened tensor. Until
         `forget_copies`, further calls for the commit return the same memory, so do not write to it.
         """
         if for_checkpoint and (renamed := self._renamed):
             own = {saved: tensor for tensor, saved in renamed.items()}
-            found = self.copy(commit, {own.get(name, name) for name in names})
-            return [(replace(piece, name=renamed.get(piece.name, piece.name)), values) for piece, values in found]
+            own_slices = self.copy(commit, {own.get(name, name) for name in names})
+            return [(replace(piece, name=renamed.get(piece.name, piece.name)), values) for piece, values in own_slices]
         if commit != self._commit:
             self.forget_copies()
             self._commit = commit
@@ -149,6 +153,7 @@ class OwnState:
         self._copies = {}
 
     def _copy(self, whole: StateSlice, holding: Holding) -> _Slices:
+        """Copy this rank's share of one tensor to the host. A collective call if the tensor `_travels`."""
         if isinstance(holding, OwnedTensor):
             return [(whole, _on_host(holding.get()))] if self._rank == (holding.owner or 0) else []
         if not math.prod(whole.shape):
@@ -183,7 +188,7 @@ class OwnState:
         return view
 
     def _pass_on(self, sources: Sequence[Piece], targets: Sequence[Piece], own: Tensor) -> Iterator[Tensor]:
-        """Yield the values of this rank's target, unless it is empty. A collective call."""
+        """Redistribute a window, and yield this rank's target unless it is empty. A collective call."""
         redistribution = Redistribution({"": sources}, {"": targets}, self._rank, self._device)
         return (values for _, values in redistribution.run(lambda _: own))
 
@@ -214,46 +219,48 @@ class OwnState:
         # Each read ends with an agreement: a collective call has a short deadline, and a disk may stall for longer.
         exchange.agree(load_alone, lambda _: None)
         self._load_windows(reads[0], [entry for entry in divided if _travels(*entry)], exchange)
-        self._named.note_unknown(exchange.agree(load_whole, lambda found: set[str]().union(*found)))
+        self._named.note_unknown(exchange.agree(load_whole, lambda by_rank: set[str]().union(*by_rank)))
         if self._common is None:
             self._updater.use_master_weights()
         else:
             self._common.restore()
 
     def _training_weights_of(self, state: SavedState) -> _Read:
-        """Return what reads the state, with the training weights in the place of a checkpoint's evaluation weights."""
+        """Return a function that reads the state, with training weights in the place of the evaluation weights."""
         saved = state.names()
         parameters = self._with_modes.names if self._with_modes else ()
         twins = {tensor_name(MODEL, name): tensor_name(TRAINING_WEIGHTS, name) for name in parameters}
         renamed = {tensor: twin for tensor, twin in twins.items() if twin in saved}
-        return lambda wanted: state.read([replace(one, name=renamed.get(one.name, one.name)) for one in wanted])
+        return lambda wanted: state.read([replace(part, name=renamed.get(part.name, part.name)) for part in wanted])
 
     def _load_pieces(self, read: _Read, tensors: Sequence[tuple[StateSlice, DividedTensor]]) -> None:
+        """Load the tensors of which each rank reads exactly the piece that it holds."""
         wanted: list[StateSlice] = []
         targets: list[Tensor] = []
         for whole, holding in tensors:
             if piece := holding.pieces[self._rank]:
-                slices = [one for rows in in_rows(piece, whole.shape) for one in slices_of(whole, rows)]
+                slices = [state_slice for rows in in_rows(piece, whole.shape) for state_slice in slices_of(whole, rows)]
                 wanted += slices
-                targets += torch.split(holding.own(), [math.prod(one.sizes) for one in slices])
-        with contextlib.closing(read(wanted)) as found:
-            for target, (_, values) in zip(targets, found, strict=True):
+                targets += torch.split(holding.own(), [math.prod(state_slice.sizes) for state_slice in slices])
+        with contextlib.closing(read(wanted)) as loaded:
+            for target, (_, values) in zip(targets, loaded, strict=True):
                 copy_values(target, values)
 
     def _load_windows(
         self, read: _Read, tensors: Sequence[tuple[StateSlice, DividedTensor]], exchange: Agreement
     ) -> None:
+        """Load the other divided tensors: each rank reads its share of a window, and sends it to the holders."""
         steps = [
             (holding, window, slices_of(whole, window.shares[self._rank]))
             for whole, holding in tensors
             for window in windows(holding.pieces, whole.shape)
         ]
         shares: list[Tensor] = []
-        with contextlib.closing(read([one for _, _, slices in steps for one in slices])) as found:
+        with contextlib.closing(read([state_slice for _, _, slices in steps for state_slice in slices])) as loaded:
 
             def read_share(is_empty: bool) -> None:
-                """A share of a window is whole rows, so one slice."""
-                shares.append(torch.empty(0) if is_empty else next(found)[1].reshape(-1))
+                """Read this rank's share of the next window. It consists of whole rows, so it is one slice."""
+                shares.append(torch.empty(0) if is_empty else next(loaded)[1].reshape(-1))
 
             for holding, window, slices in steps:
                 exchange.agree(partial(read_share, not slices), lambda _: None)
@@ -267,8 +274,8 @@ class OwnState:
         ]
         left_out = {whole.name for whole, _ in holdings} - {whole.name for whole in wanted}
         wanted += [*self._codecs.inventory(), *(whole for whole, _ in self._pairs.export())]
-        with contextlib.closing(read(wanted)) as found:
-            trained: Iterator[tuple[SliceAddress, Tensor]] = self._pairs.load(self._codecs.load(found))
+        with contextlib.closing(read(wanted)) as loaded:
+            trained: Iterator[tuple[SliceAddress, Tensor]] = self._pairs.load(self._codecs.load(loaded))
             if self._common is None:
                 self._named.load(trained, left_out=left_out)
             else:
@@ -287,8 +294,8 @@ def _on_host(values: Tensor) -> Tensor:
 def _sliced(whole: StateSlice, piece: Piece, values: Tensor) -> _Slices:
     """Return the slices of a piece with views of its flat values."""
     slices = slices_of(whole, piece)
-    parts = torch.split(values, [math.prod(one.sizes) for one in slices])
-    return [(one, part.view(one.sizes)) for one, part in zip(slices, parts, strict=True)]
+    parts = torch.split(values, [math.prod(state_slice.sizes) for state_slice in slices])
+    return [(state_slice, part.view(state_slice.sizes)) for state_slice, part in zip(slices, parts, strict=True)]
 
 
 def _noting_unknown(read: _Read, unknown: set[str]) -> _Read:
@@ -296,10 +303,10 @@ def _noting_unknown(read: _Read, unknown: set[str]) -> _Read:
     prefix = tensor_name(SECOND_MOMENT, "")
 
     def noting(wanted: Sequence[StateSlice]) -> Generator[tuple[Any, Tensor]]:
-        with contextlib.closing(read(wanted)) as found:
-            for one, values in found:
-                if one.name.startswith(prefix) and values.view(torch.int32).amin() < 0:  # the sign bit
-                    unknown.add(one.name.removeprefix(prefix))
-                yield one, values
+        with contextlib.closing(read(wanted)) as loaded:
+            for state_slice, values in loaded:
+                if state_slice.name.startswith(prefix) and values.view(torch.int32).amin() < 0:  # the sign bit
+                    unknown.add(state_slice.name.removeprefix(prefix))
+                yield state_slice, values
 
     return noting

@@ -32,7 +32,7 @@ DIGEST_BYTES = 32
 MAX_THREADS = 4
 """The maximum number of threads. Together they hash about as fast as a bus copies."""
 THREADS_FROM = 1 << 22
-"""Parameters of a stage. With fewer, starting threads takes longer than it saves."""
+"""The fewest elements that are hashed by several threads. With fewer, starting them takes longer than it saves."""
 
 
 class Weights(Protocol):
@@ -58,11 +58,11 @@ class ParameterHash:
     """Hashes with BLAKE3, also while another thread computes microbatches. All ranks must make the same calls.
 
     Args:
-        weights: they must not change meanwhile.
-        names: of the trained parameters.
-        frozen: a hash of the others.
-        count: of the trained elements.
-        device: that computes.
+        weights: the weights to hash. They must not change during a call.
+        names: the names of the trained parameters.
+        frozen: a hash of the frozen parameters.
+        count: the number of trained elements.
+        device: the device that computes.
     """
 
     def __init__(self, weights: Weights, names: Iterable[str], frozen: bytes, count: int, device: str) -> None:
@@ -71,7 +71,7 @@ class ParameterHash:
         self._frozen = frozen
         self._accelerator = accelerator(device)
         self._card = self._accelerator.selected()
-        """A new thread does not know it."""
+        """The selected GPU. The selection is per thread, so a hashing thread has to be told."""
         self._threads = min(MAX_THREADS, allowed_cores()) if count >= THREADS_FROM else 1
         self._group: dist.ProcessGroup | None = None
         """A process group for the hash alone, because the calls of two threads have no common order on all ranks."""
@@ -91,13 +91,13 @@ class ParameterHash:
             parameters = self._to_owners.run(self._weights.own_piece)
         digests = np.zeros((len(self._names), DIGEST_BYTES), np.uint8)
         digest_of = dict(zip(self._names, digests, strict=True))
-        one = blake3(max_threads=self._threads)
+        hasher = blake3(max_threads=self._threads)
         with self._accelerator.side_stream(self._card):  # beside the microbatches, but after the update
             for name, values in parameters:
-                one.reset()
+                hasher.reset()
                 for block in host_blocks(values.reshape(-1)):
-                    one.update(block.numpy().data.cast("B"))
-                digest_of[name][:] = np.frombuffer(one.digest(), np.uint8)
+                    hasher.update(block.numpy().data.cast("B"))
+                digest_of[name][:] = np.frombuffer(hasher.digest(), np.uint8)
         if self._group is not None:  # the digests of other ranks' parameters are zero
             dist.all_reduce(torch.from_numpy(digests), group=self._group)
         total = blake3(self._frozen)
@@ -115,9 +115,10 @@ class ParameterHash:
                 piece = pieces[rank] if self._group is None else distinct(pieces)[rank]
                 if piece:
                     (values,) = pieces[rank].views(self._weights.own_piece(name), piece)
+                    # The row length is the last dimension, or 1 for a scalar.
                     sums.append((name, checksum(values, piece, (1, *shapes[name])[-1])))
-            found = torch.stack([one for _, one in sums]).tolist() if sums else []
-        by_name = dict(zip((name for name, _ in sums), found, strict=True))
+            host_sums = torch.stack([total for _, total in sums]).tolist() if sums else []
+        by_name = dict(zip((name for name, _ in sums), host_sums, strict=True))
         totals = torch.tensor([by_name.get(name, 0) for name in self._names], dtype=torch.int64)
         if self._group is not None:
             dist.all_reduce(totals, group=self._group)

@@ -187,7 +187,7 @@ class StagePasses:
         self._stash = HostStash(module, device)
         self._room = room
         self.reads = DeviceReads()
-        """What `arriving` measures is read together with the test of the same tensor."""
+        """Reads what `arriving` measures together with the test of the same tensor, so that the host waits once."""
         self.guard = FiniteGuard(self._on_all_ranks if world_size > 1 else bool)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
         """A hook that sees each arriving tensor, with the codec that has decoded it. Token ids have no codec."""
@@ -219,7 +219,7 @@ class StagePasses:
         return StageInput(x_in, message, known, context, id, sums)
 
     def admit(self, x: Tensor, codec: Codec | None, *, is_gradient: bool) -> None:
-        """Measure and test what `codec` has decoded. Until a pass has a result, only this waits for the device."""
+        """Measure and test a tensor that has arrived. Until a pass has a result, only this waits for the device."""
         self.arriving(x, codec, is_gradient)
         if codec is not None:
             self.test_input(x)
@@ -230,7 +230,7 @@ class StagePasses:
         self.guard.test_input(partial(self._has_finite_norm, x_BTD))
 
     def tested(self, x_BTD: Tensor) -> Tensor:
-        """Test and return a result as it was before the codec, which may drop the channel or round the value."""
+        """Test that a result is finite, and return it. Pass it unencoded: a codec may drop or round the bad value."""
         self.guard.test_result(partial(self._has_finite_norm, x_BTD))
         return x_BTD
 
@@ -249,6 +249,7 @@ class StagePasses:
         if self._room is None:
             return given
         share = given.context.share
+        # Rows times tokens of a row. Context parallel ranks all count the first rank's tokens.
         keeping = self._room.keeping(len(given.x) * (given.x.shape[1] if share is None else len(share.ranges[0])))
         return replace(given, context=replace(given.context, keeping=keeping))
 
@@ -266,17 +267,20 @@ class StagePasses:
             return share.gather(y_BTD)
 
     def counted_once(self, add: Callable[[str, Tensor], None]) -> Callable[[str, Tensor], None]:
-        """Return what adds a sum that each context parallel rank has found for the same whole rows."""
+        """Wrap `add` so that only the first context parallel rank adds its values, and the others add zeros.
+
+        This is for sums over whole rows, which each of these ranks has computed alike.
+        """
         return add if self._context_ranks.rank == 0 else lambda name, values: add(name, torch.zeros_like(values))
 
     def put_aside(self, microbatch: Microbatch) -> Microbatch:
-        """Return a microbatch in the form in which it waits for its gradient; see `HostStash`."""
+        """Move a microbatch's input and output to the host if its plan says so, and return it; see `HostStash`."""
         if not microbatch.context.keeping.offloads:
             return microbatch
         return replace(microbatch, on_host=self._stash.put_aside(microbatch.x, microbatch.y))
 
     def bring_back(self, microbatch: Microbatch) -> None:
-        """Make a microbatch that has waited ready for its backward pass."""
+        """Undo `put_aside` before the backward pass."""
         if microbatch.on_host:
             self._stash.bring_back(microbatch.on_host, microbatch.x, microbatch.y)
 
@@ -301,21 +305,24 @@ class StagePasses:
 
     def _call(
         self,
-        given: StageInput | Microbatch,
+        stage_input: StageInput | Microbatch,
         labels_BT: Array | None = None,
         objective: Objective | None = None,
     ) -> Tensor:
+        """Run the module on this rank's tokens, with dropout and the named sums of a training pass."""
         labels = None if labels_BT is None else self._tokens(labels_BT)
-        x = given.x
-        share = given.context.share
+        x = stage_input.x
+        share = stage_input.context.share
         if share is not None and x.shape[1] == share.total:
             x = share.scatter(x)
-        forward: Callable[[], Tensor] = partial(self._module, x, None, labels, given.context, objective)
-        with nullcontext() if given.sums is None else given.sums.collecting():
+        forward: Callable[[], Tensor] = partial(self._module, x, None, labels, stage_input.context, objective)
+        with nullcontext() if stage_input.sums is None else stage_input.sums.collecting():
             if self._dropout is None:
                 return forward()
-            id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
-            rows = range(self.first_row, self.first_row + len(given.x))
+            id = stage_input.id
+            if id is not None and (not id.trains or stage_input.context.is_distilled):
+                id = None  # only training passes have dropout, and distilled ones do not
+            rows = range(self.first_row, self.first_row + len(stage_input.x))
             return self._dropout.run(forward, id, rows, x.shape[1], 0 if share is None else share.own.start)
 
     def input_gradient(self, product: Tensor, x_BTD: Tensor) -> Tensor:

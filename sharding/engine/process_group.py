@@ -1,6 +1,6 @@
 """The process group of a participant's local devices, and the import of DeepSpeed.
 
-torch's compiler is kept out of processes that do not use it, because importing it takes 1.3 s of processor time.
+torch's compiler is kept out of processes that do not use it, because importing it takes 1.3 s of CPU time.
 torch's optimizers import it at their first call, only to tell it to leave them alone. A module of DeepSpeed compiles a
 function while it is imported, which is never called here. On a GPU, its engine registers passes for that compiler. If
 another version does so elsewhere, only time is lost.
@@ -30,15 +30,16 @@ from sharding.devices import NO_DIRECT_TRANSFERS, BusError
 from sharding.engine.rank_variables import set_rank_variables
 
 COMPILES = "deepspeed.runtime.zero.muon.original_muon"
+"""The module of DeepSpeed that calls `torch.compile` while it is imported."""
 COLLECTIVE_TIMEOUT = timedelta(seconds=300)
 """Timeout of one collective call between local devices."""
 FIRST_COLLECTIVE_S = 120.0
-"""The time for the first call between cards, in which NCCL also loads its kernels and connects."""
+"""The time for the first call between GPUs, in which NCCL also loads its kernels and connects."""
 DEEPSPEED_ACCELERATORS = {"cpu": "CPU_Accelerator", "cuda": "CUDA_Accelerator", "mps": "MPS_Accelerator"}
 
 
 def keep_compiler_out_of_optimizers() -> None:
-    """Call this before torch's optimizers are made."""
+    """Stop torch's optimizers from importing the compiler. Call this before they are made."""
     for value in vars(torch.optim.Optimizer).values():
         function = getattr(value, "__wrapped__", None)
         if function is not None:  # what torch would store there after asking its compiler
@@ -46,13 +47,13 @@ def keep_compiler_out_of_optimizers() -> None:
 
 
 def keep_compiler_off() -> None:
-    """Call this before a stage that is not compiled as a whole, and its optimizers, are made."""
+    """Disable torch's compiler. Call this before an uncompiled stage and its optimizers are made."""
     os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # decorators in DeepSpeed or a user's part would load it
     keep_compiler_out_of_optimizers()
 
 
 def keep_compiler_out() -> None:
-    """Call this before DeepSpeed's engine and optimizers are made."""
+    """Stop DeepSpeed from importing torch's compiler. Call this before its engine and optimizers are made."""
     with mock.patch.object(torch, "compile", _as_it_is), contextlib.suppress(ImportError):
         importlib.import_module(COMPILES)
     vars(importlib.import_module("deepspeed.runtime.engine"))["is_deepcompile_supported"] = lambda: False
@@ -88,7 +89,7 @@ def import_deepspeed(device: str, *, compiles: bool = False) -> Any:
 
 
 def _set_accelerator(device: str) -> None:
-    """DeepSpeed chooses a kind of device once in a process, and moves every model there."""
+    """Point DeepSpeed at `device`. It chooses a kind of device once in a process, and moves every model there."""
     choice = importlib.import_module("deepspeed.accelerator")
     if device in DEEPSPEED_ACCELERATORS and choice.get_accelerator().device_name() != device:
         module = importlib.import_module(f"deepspeed.accelerator.{device}_accelerator")
@@ -109,19 +110,19 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str, *, span
         store.wait([f"joined/{other}" for other in range(world_size)], COLLECTIVE_TIMEOUT)
     if (world_size == 1 or backend == "nccl") and (groups := sys.modules.get("deepspeed.utils.groups")) is not None:
         # DeepSpeed would clone the group. Each one of gloo has a thread that wakes every 10 ms, and each one of NCCL
-        # takes 600 MiB of every card.
+        # takes 600 MiB of every GPU.
         vars(groups)["_WORLD_GROUP"] = dist.group.WORLD
 
 
 def connect_groups(
     groups: Iterable[dist.ProcessGroup | None], exchanging: Iterable[dist.ProcessGroup | None], device: str
 ) -> None:
-    """Let NCCL take its memory now, so that what a card then reports as free stays free. A collective call.
+    """Let NCCL take its memory now, so that what a GPU then reports as free stays free. A collective call.
 
     NCCL connects a group in its first call, and each pair of ranks in their first all-to-all, outside torch's cache.
     The size of that call does not matter: the first message to a peer connects all of that peer's channels.
 
-    groups: those that the shard will use, in the same order on all ranks. None stands for that of all ranks.
+    groups: the groups that the shard will use, in the same order on all ranks. None stands for that of all ranks.
     exchanging: those of them in which each rank sends to each, besides that of all ranks.
     """
     if not dist.is_initialized() or dist.get_backend() != "nccl":
@@ -136,9 +137,10 @@ def connect_groups(
 
 
 def check_bus(device: str) -> None:
-    """Add up one number of each local card. A collective call. Raises BusError if that hangs or goes wrong.
+    """Test the link between the local GPUs with one all-reduce. A collective call. Raises BusError if it fails.
 
-    NCCL's own timeout would end the process without a reason. The call runs in a thread, since it cannot be cancelled.
+    It may hang or give a wrong sum. NCCL's own timeout would end the process without a reason. The call runs in a
+    thread, since it cannot be cancelled.
     """
     index = accelerator(device).selected()
     ranks = dist.get_world_size()

@@ -1,4 +1,8 @@
-"""A flat vector of all parameters, of which each rank holds a contiguous part."""
+"""A flat vector of all parameters, of which each rank holds a contiguous part.
+
+Gradients are summed and exported in this form. `RankParts` holds no values: it finds each parameter in the parts, adds
+to the parts, and gathers whole parameters from them. The parts' borders ignore those of the parameters.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class RankParts:
     """Rank r holds elements r*ceil(n/world_size) to (r+1)*ceil(n/world_size).
 
     Args:
-        shapes: of every parameter, in the order of the vector.
+        shapes: the shape of every parameter, in the order of the vector.
         world_size: number of ranks.
         rank: this rank's number.
         processes: the ranks' process group; None: all processes.
@@ -40,7 +44,7 @@ class RankParts:
         for name, shape in self._shapes.items():
             self._begins[name] = total
             total += math.prod(shape)
-        size = -(-total // world_size)
+        size = -(-total // world_size)  # rounded up
         self.padded_length = size
         """The length of the longest part."""
         self._parts = [(min(total, r * size), min(total, (r + 1) * size)) for r in range(world_size)]
@@ -75,7 +79,7 @@ class RankParts:
         layout = {}
         for name in names:
             ranges = (self.common(name, rank)[1] for rank in range(self._world_size))
-            layout[name] = [Piece(there.start, there.stop) for there in ranges]
+            layout[name] = [Piece(of_parameter.start, of_parameter.stop) for of_parameter in ranges]
         return layout
 
     def add(self, part: Tensor, name: str, values: Tensor, *, to_zero: bool = False) -> None:

@@ -17,7 +17,7 @@ _OF_LAUNCHERS = (
 )
 _OF_GROUPS = ("GLOO_DEVICE_TRANSPORT", "GLOO_ENABLE_RANK_AS_SEQUENCE_NUMBER", "TORCH_GLOO_LAZY_INIT", "NCCL_COMM_ID")
 _OF_NETWORKS = ("NCCL_NET", "NCCL_OOB_NET_", "NCCL_SOCKET_FAMILY")
-"""The three tables have the beginnings of names."""
+"""The three tables hold prefixes of the variables that `set_rank_variables` removes."""
 NCCL_DEFAULTS = {
     # Without peer access, some drivers fail to share host memory through cuMem: github.com/NVIDIA/nccl/issues/1838.
     "NCCL_CUMEM_HOST_ENABLE": "0",

@@ -1,6 +1,6 @@
 """Lets the local ranks wait for each other after work whose time follows the stage's size.
 
-A collective call has a short deadline, so that a deadlock between the cards is found soon. It must not include the
+A collective call has a short deadline, so that a deadlock between the GPUs is found soon. It must not include the
 time by which one rank reads its weights later than the others.
 """
 
@@ -21,7 +21,7 @@ def wait_for_ranks(parameters: int) -> None:
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return
     store = dist.distributed_c10d._get_default_store()
-    turn = store.add(f"waits/{dist.get_rank()}", 1)
-    store.set(f"arrived/{turn}/{dist.get_rank()}", "")
+    call_number = store.add(f"waits/{dist.get_rank()}", 1)
+    store.set(f"arrived/{call_number}/{dist.get_rank()}", "")
     timeout = COLLECTIVE_TIMEOUT + timedelta(seconds=parameters / _PARAMETERS_PER_S)
-    store.wait([f"arrived/{turn}/{rank}" for rank in range(dist.get_world_size())], timeout)
+    store.wait([f"arrived/{call_number}/{rank}" for rank in range(dist.get_world_size())], timeout)

@@ -1,6 +1,9 @@
 """Moves the fp32 values of many parameters from one layout of the local ranks to another, in a few large calls.
 
-All ranks know both layouts, so they plan the same calls without a message. On cards, no call makes the host wait.
+A *layout* says which piece of each parameter every rank has. The gradient, the master weights and a saved state can
+each have another one. Parameters travel together in *buckets* of limited size, one collective call for each.
+
+All ranks know both layouts, so they plan the same calls without a message. On GPUs, no call makes the host wait.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class Redistribution:
         sources: what the ranks have, of at least the parameters of `targets`.
         targets: what they need.
         rank: this process's number among all local ranks.
-        device: that the ranks send from.
+        device: the device that the ranks send from.
         group: all local ranks, if not their usual process group.
         adds: whether elements that several ranks have are added. Otherwise they must be equal.
     """
@@ -79,14 +82,15 @@ class Redistribution:
             self._plan(list(self._transfers(name, sources[name], pieces)), len(pieces), capacity)
 
     def _transfers(self, name: str, sources: Sequence[Piece], targets: Sequence[Piece]) -> Iterator[_Transfer]:
+        """Yield the transfers that fill each rank's target. Unless `adds`, a piece has only one sender."""
         ranks = len(sources)
         for receiver, target in enumerate(targets):
-            found = set()
+            covered = set()
             for distance in range(ranks if target else 0):  # its own piece comes first
                 sender = (receiver + distance) % ranks
                 common = sources[sender].common(target)
-                if common and (self._adds or common not in found):
-                    found.add(common)
+                if common and (self._adds or common not in covered):
+                    covered.add(common)
                     yield _Transfer(name, sender, receiver, common)
 
     def _plan(self, transfers: list[_Transfer], ranks: int, capacity: int) -> None:
@@ -114,14 +118,14 @@ class Redistribution:
         Use each before you ask for the next, and do not write to it. One that has not travelled may be what `read` has
         returned. All ranks must exhaust the iterator, and make no other collective call meanwhile.
         """
-        most = max((bucket.loads[self._rank] for bucket in self._buckets), default=0)
-        room = torch.empty(most, dtype=torch.float32, device=self._device)
+        largest_load = max((bucket.loads[self._rank] for bucket in self._buckets), default=0)
+        buffer = torch.empty(largest_load, dtype=torch.float32, device=self._device)
         for bucket in self._buckets:
-            yield from self._assembled(bucket.transfers, self._exchange(bucket, room, read), read)
-        del room
+            yield from self._assembled(bucket.transfers, self._exchange(bucket, buffer, read), read)
+        del buffer
         yield from self._assembled(self._local, {}, read)
 
-    def _exchange(self, bucket: _Bucket, room: Tensor, read: Read) -> dict[_Transfer, Tensor]:
+    def _exchange(self, bucket: _Bucket, buffer: Tensor, read: Read) -> dict[_Transfer, Tensor]:
         """Send and receive a bucket; return what has arrived."""
         outgoing = [transfer for transfer in bucket.transfers if transfer.receiver != self._rank]
         incoming = [transfer for transfer in bucket.transfers if transfer.sender != self._rank]
@@ -129,22 +133,23 @@ class Redistribution:
         incoming.sort(key=lambda transfer: transfer.sender)
         sent_counts = [0] * len(bucket.loads)
         received_counts = [0] * len(bucket.loads)
-        at = 0
+        offset = 0
         for transfer in outgoing:
             sent_counts[transfer.receiver] += len(transfer.common)
             for view in self._sources[transfer.name].views(read(transfer.name), transfer.common):
-                copy_values(room[at : at + view.numel()], view)
-                at += view.numel()
+                copy_values(buffer[offset : offset + view.numel()], view)
+                offset += view.numel()
         for transfer in incoming:
             received_counts[transfer.sender] += len(transfer.common)
-        received = room[at : at + sum(received_counts)]
-        dist.all_to_all_single(received, room[:at], received_counts, sent_counts, group=self._group)
+        received = buffer[offset : offset + sum(received_counts)]
+        dist.all_to_all_single(received, buffer[:offset], received_counts, sent_counts, group=self._group)
         pieces = torch.split(received, [len(transfer.common) for transfer in incoming])
         return dict(zip(incoming, pieces, strict=True))
 
     def _assembled(
         self, transfers: list[_Transfer], arrived: dict[_Transfer, Tensor], read: Read
     ) -> Iterator[tuple[str, Tensor]]:
+        """Yield this rank's target pieces, put together from what has arrived and what it had already."""
         by_name: dict[str, list[_Transfer]] = {}
         for transfer in transfers:
             if transfer.receiver == self._rank:
@@ -160,11 +165,11 @@ class Redistribution:
             for transfer in parts:
                 views = target.views(piece, transfer.common)
                 values = moved(self._values(transfer, arrived, read), self._device)
-                for view, given in zip(views, torch.split(values, [view.numel() for view in views]), strict=True):
+                for view, part_values in zip(views, torch.split(values, [view.numel() for view in views]), strict=True):
                     if self._adds:
-                        view.add_(given.view(view.shape))
+                        view.add_(part_values.view(view.shape))
                     else:
-                        view.copy_(given.view(view.shape))
+                        view.copy_(part_values.view(view.shape))
             yield name, piece
 
     def _values(self, transfer: _Transfer, arrived: dict[_Transfer, Tensor], read: Read) -> Tensor:
@@ -198,22 +203,23 @@ def gather_whole(
 def _broadcast(
     bucket: Layout, read: Read, rank: int, device: torch.device | str, group: dist.ProcessGroup | None
 ) -> Iterator[tuple[str, Tensor]]:
+    """Yield a bucket's whole parameters, after each rank has broadcast its range of their concatenation."""
     sizes = {name: whole_size(pieces) for name, pieces in bucket.items()}
     values = torch.empty(sum(sizes.values()), dtype=torch.float32, device=device)
     begins: dict[str, int] = {}
-    at = 0
+    offset = 0
     for sender, pieces in enumerate(zip(*bucket.values(), strict=True)):
-        first = at
+        first = offset
         for name, piece in zip(bucket, pieces, strict=True):
             if not piece:
                 continue
-            begin = begins.setdefault(name, at)
-            assert begin + piece.start == at, "a parameter's pieces must follow each other"
+            begin = begins.setdefault(name, offset)
+            assert begin + piece.start == offset, "a parameter's pieces must follow each other"
             if sender == rank:
-                copy_values(values[at : at + len(piece)], read(name))
-            at += len(piece)
-        if at > first:
-            dist.broadcast(values[first:at], group=group, group_src=sender)
+                copy_values(values[offset : offset + len(piece)], read(name))
+            offset += len(piece)
+        if offset > first:
+            dist.broadcast(values[first:offset], group=group, group_src=sender)
     for name, size in sizes.items():
         yield name, values.narrow(0, begins.get(name, 0), size)
 

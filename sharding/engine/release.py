@@ -15,15 +15,20 @@ MAX_LEFT_BYTES = 128 << 20
 
 
 def forget_compiled_code() -> None:
-    """torch compiles a function only a few times in a process, and its graphs may refer to a stage's modules."""
+    """Drop torch's compiled graphs, which may refer to a stage's modules.
+
+    torch also compiles a function only a few times in a process.
+    """
     if "torch._dynamo" in sys.modules:
         torch.compiler.reset()
 
 
 def free_device(device: str, parameters: int) -> int:
-    """Call this once the engine of a single rank is collected. Return the bytes that torch still holds of a GPU.
+    """Free the process group and cached memory, and return the bytes that torch still holds of a GPU.
 
-    parameters: the number that its stage had.
+    Call this once the engine of a single rank has been garbage collected.
+
+    parameters: the number of parameters that its stage had.
     """
     if dist.is_initialized():
         dist.destroy_process_group()

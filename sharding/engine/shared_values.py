@@ -19,6 +19,7 @@ class SharedValues:
     def __init__(self, length: int) -> None:
         descriptor = anonymous_file("tessera-state")
         weakref.finalize(self, os.close, descriptor)
+        # Four bytes a value. An empty file cannot be mapped.
         os.ftruncate(descriptor, 4 * max(1, length))
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
         self.values = torch.from_numpy(np.frombuffer(mmap.mmap(descriptor, 0), np.float32)[:length])

@@ -24,9 +24,9 @@ class MasterWeights:
     An fp32 parameter is its own master weight. Any other one gets a copy, which replaces it in the optimizer.
 
     Args:
-        stage: its parameters get the device and the type. Its buffers keep their types.
+        stage: its parameters get the device and the dtype. Its buffers keep their dtypes.
         optimizer: over the trained parameters, without state.
-        device: that computes.
+        device: the device that computes.
         compute_type: fp32 or bf16.
     """
 

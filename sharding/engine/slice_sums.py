@@ -48,10 +48,12 @@ class SliceSums:
         self._device = device
         own = {}
         for name, slice_ in slices.items():
-            _, there = held.common(name)
+            _, of_parameter = held.common(name)
+            # Unless their gradients are partial, all tensor parallel ranks have the same one, so only the first counts.
             counts = slice_.partial_gradient or ranks.tensor.rank == 0
-            own[name] = Piece.of(slice_, there.start, there.stop) if counts else Piece()
+            own[name] = Piece.of(slice_, of_parameter.start, of_parameter.stop) if counts else Piece()
         sources = gather_layout(own, ranks.world_size, device)
+        # `added` says which rank adds up each element of the parameters whose pieces overlap.
         overlapping = [name for name, pieces in sources.items() if sum(map(len, pieces)) > whole_size(pieces)]
         added = exported.layout(overlapping)
         for name in overlapping:

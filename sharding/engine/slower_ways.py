@@ -1,4 +1,8 @@
-"""Tells the user what it costs if a shard has less memory to spare than its plan assumes."""
+"""Tells the user what it costs if a shard has less memory to spare than its plan assumes.
+
+With less memory, a shard falls back to a *slower way*: its ranks exchange gradients or gather weights for every
+microbatch, or it recomputes more blocks. `card_room.py` asks for the warning's text while the engine is built.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def slower_way(run: Sections, stage: StageSpec, device: str, work: Microbatches,
     """Return the end of a sentence about the participant, or an empty text if it is as fast as planned.
 
     A collective call, with the same arguments on all ranks. Gradients that travel for every microbatch are always
-    named, since a plan may have assumed a larger card than this one.
+    named, since a plan may have assumed a larger GPU than this one.
 
     Args:
         run: the settings, whose `local.dtype` is the type that the device computes with.
@@ -59,6 +63,7 @@ def slower_way(run: Sections, stage: StageSpec, device: str, work: Microbatches,
     if kept >= hoped:
         return ""
     blocks = len(stage.layers)
+    # In forward passes of one block: the extra recomputations, over the planned passes and recomputations.
     longer = (hoped - kept) / (_PASS_COST * blocks + blocks - hoped)
     return (
         f"has {(planned_room - room) / 2**30:.2f} GiB less free on a GPU than planned, so it recomputes "
@@ -81,7 +86,7 @@ def _traffic(run: Sections, device: str, nbytes: int) -> str:
 
 
 def _seconds_per_byte(device: str) -> float:
-    """Time a bucket between the ranks."""
+    """Measure the time that a reduction between the ranks takes for each byte. A collective call."""
     bucket = torch.zeros(MIN_BUCKET, device=device)
     times = []
     for _ in range(_TRIALS):

@@ -1,4 +1,7 @@
-"""The codecs at both ends of a stage, and what it learns together with the stages beside it.
+"""The codecs at both ends of a stage, which compress activations and gradients, and what these codecs learn.
+
+The codec `transform` sends only some channels, and the receiver predicts the others. Sender and receiver must learn the
+same prediction.
 
 `transform` learns from sums over all tokens of a step. Each shard adds the messages of the microbatches that it counts,
 and the sums travel as a part of the flat gradient. So every microbatch is in them exactly once, all replicas of a stage
@@ -46,11 +49,11 @@ class StageCodecs:
 
     Args:
         codec: settings of the run.
-        model: of the run.
+        model: the run's model.
         stage: the stage.
-        compute_type: type of decoded tensors, fp32 or bf16.
+        compute_type: dtype of decoded tensors, fp32 or bf16.
         device: where tensors are encoded and decoded.
-        averaging: of the run.
+        averaging: how the run's replicas average.
     """
 
     def __init__(
@@ -78,15 +81,17 @@ class StageCodecs:
             for direction, learner in boundary.learners.items()
         }
         self._calibrations = {
-            f"codec.{end}.calibration": one.calibration for end, one in ends.items() if one.calibration is not None
+            f"codec.{end}.calibration": boundary.calibration
+            for end, boundary in ends.items()
+            if boundary.calibration is not None
         }
         self._learned: dict[str, LearnedPrediction | LearnedCalibration] = {
-            **{name: one.prediction for name, one in self._learners.items()},
+            **{name: learner.prediction for name, learner in self._learners.items()},
             **self._calibrations,
         }
-        self._state_shapes = {name: tuple(one.state.shape) for name, one in self._learned.items()}
+        self._state_shapes = {name: tuple(learned.state.shape) for name, learned in self._learned.items()}
         self._learning_thread = ThreadPoolExecutor(1, "codec")
-        self._needs_labels = any(one.forward.needs_labels for one in ends.values())
+        self._needs_labels = any(boundary.forward.needs_labels for boundary in ends.values())
 
     def __contains__(self, name: str) -> bool:
         return name in self._learners
@@ -94,11 +99,11 @@ class StageCodecs:
     @property
     def slices(self) -> dict[str, ParameterSlice]:
         """Return the shapes of the sums, by the names that they have in the flat gradient."""
-        return {name: whole_tensor(one.prediction.sums_shape) for name, one in self._learners.items()}
+        return {name: whole_tensor(learner.prediction.sums_shape) for name, learner in self._learners.items()}
 
     @contextmanager
     def sending_from_device(self) -> Iterator[None]:
-        """Meanwhile, activations and their gradients stay on the device; see `Codec.sends_from_device`."""
+        """Keep activations and gradients on the device inside this context; see `Codec.sends_from_device`."""
         codecs = (self.before.backward, self.after.forward)
         for codec in codecs:
             codec.sends_from_device = True
@@ -122,7 +127,7 @@ class StageCodecs:
         return codec.travelled(x_BTD)
 
     def count(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
-        """Give the sums that follow from the messages of a microbatch to `add`, with their names."""
+        """Compute the sums that the codecs learn from, for one microbatch, and pass each to `add` with its name."""
         for end, boundary in self._ends.items():
             messages = before if boundary is self.before else after
             seen = boundary.observe(messages.activations, messages.gradients, known, self._device)
@@ -147,11 +152,11 @@ class StageCodecs:
     @property
     def calibration_slices(self) -> dict[str, ParameterSlice]:
         """Return the shapes of the sums that the replicas add up, by name. A vector cannot be empty."""
-        slices = {name: whole_tensor(one.sums_shape) for name, one in self._calibrations.items()}
+        slices = {name: whole_tensor(calibration.sums_shape) for name, calibration in self._calibrations.items()}
         return slices or {"nothing": whole_tensor(torch.Size([1]))}
 
     def observe(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
-        """Give the sums that follow from the messages of a microbatch to `add`, with their names."""
+        """Compute a microbatch's calibration sums from its messages, and pass each to `add` with its name."""
         for end, boundary in self._ends.items():
             messages = before if boundary is self.before else after
             if boundary.calibration is not None:
@@ -163,8 +168,9 @@ class StageCodecs:
         for name, values in sums:
             if name in self._calibrations:
                 self._calibrations[name].add(values / UNNOTICED)
-        for calibration in self._calibrations.values() if finish else ():
-            calibration.finish()
+        if finish:
+            for calibration in self._calibrations.values():
+                calibration.finish()
 
     # What the stage has learned, as a part of its state
 
@@ -174,15 +180,15 @@ class StageCodecs:
         Their names are those of optimizer state, which a checkpoint of another layout need not have.
         """
         shapes = self._state_shapes
-        return tuple(StateSlice(f"optimizer.{name}", "float32", one, (0,), one) for name, one in shapes.items())
+        return tuple(StateSlice(f"optimizer.{name}", "float32", shape, (0,), shape) for name, shape in shapes.items())
 
     def export(self) -> Iterator[tuple[StateSlice, Tensor]]:
         """Yield what the stage has learned."""
-        return zip(self.inventory(), (one.state for one in self._learned.values()), strict=True)
+        return zip(self.inventory(), (learned.state for learned in self._learned.values()), strict=True)
 
     def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]]) -> Iterator[tuple[SliceAddress, Tensor]]:
         """Take what was learned out of a state, and yield its other tensors. Raises ValueError if it does not fit."""
-        missing = {one.name: one.sizes for one in self.inventory()}
+        missing = {entry.name: entry.sizes for entry in self.inventory()}
         for address, values in tensors:
             if address.name not in missing:
                 yield address, values

@@ -1,5 +1,8 @@
 """What preference tuning adds to a stage, above all the steps of forward passes that compute the reference's scores.
 
+Preference tuning compares the model with a *reference* on pairs of a chosen and a rejected answer. The reference's
+scores are computed ahead, in steps that *score* and update nothing, so no second model has to be in memory.
+
 A pair's *lead* is its log-ratio: the log-probability of the chosen answer minus that of the rejected one.
 
 The last stage writes the leads of the step's pairs into a vector, which the replicas add up in the place of their
@@ -54,9 +57,9 @@ class StagePairs:
 
     def evaluate(self, key: tuple[int, int], x: Arrays, labels_BT: Array) -> float:
         """Return the loss of a validation microbatch, on the last stage."""
-        given = self._passes.receive(x, labels_BT, Coding.CODEC, PassId(*key, trains=False))
+        stage_input = self._passes.receive(x, labels_BT, Coding.CODEC, PassId(*key, trains=False))
         with torch.no_grad():
-            return float(self._passes.loss(given, labels_BT))
+            return float(self._passes.loss(stage_input, labels_BT))
 
     # A step that scores
 
@@ -64,6 +67,7 @@ class StagePairs:
         """Count a microbatch once on the last stage, and return the scores of its sequences. A collective call."""
         scores_B = self._passes.scores(self._passes.receive(x, labels_BT, Coding.CODEC), labels_BT)
         if key not in self._work.counted:
+            # The place of this rank's first pair in the step: two rows make a pair.
             first = (key[1] * self._train.microbatch_size + self._passes.first_row) // 2
             vector = torch.zeros(self._train.pairs_per_step, device=self._device)
             vector[first : first + len(scores_B) // 2] = leads(scores_B) * UNNOTICED

@@ -1,4 +1,8 @@
-"""Builds one rank's slice of a stage, and lists its parameters."""
+"""Builds one rank's slice of a stage, and lists its parameters.
+
+A *slice* is what tensor or expert parallelism leaves to one rank; without them it is the whole stage. `StageEngine`
+builds it after `placement.py` has chosen the device, and before the optimizer.
+"""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ class StageUpdates:
         return zero_optimizer
 
     def load_master_weights(self, initial_values: InitialValues) -> None:
-        """Replace master weights that were copied from a module of another type, and begin their average."""
+        """Reload master weights that were copied from a module of another dtype, and start their moving average."""
         spec = self._spec
         if self._placement.compute_type != spec.model.dtype:
             self.named.load_parameters(initial_values)
@@ -129,7 +129,7 @@ class StageUpdates:
             self.named.move_ema(1.0)
 
     def expect_parts(self, parts: RankParts) -> None:
-        """Learn how the ranks divide the flat gradient. Call it once, before the first `step`.
+        """Set how the ranks divide the flat gradient. Call it once, before the first `step`.
 
         That depends on the memory which the optimizer has left, so it is not known at the construction.
         """

@@ -44,10 +44,11 @@ def windows(pieces: Sequence[Piece], shape: Sequence[int]) -> Iterator[Window]:
         has_columns = any(piece.columns for piece in held)
         ranks = [rank for rank, piece in enumerate(held) if piece or has_columns]
         ranks = ranks[: max(1, len(rows) // _SMALLEST_SHARE)]
-        bounds = [rows.start + len(rows) // width * at // len(ranks) * width for at in range(len(ranks) + 1)]
+        # Divide the window's rows evenly among these ranks, and convert the borders from rows to elements.
+        bounds = [rows.start + len(rows) // width * place // len(ranks) * width for place in range(len(ranks) + 1)]
         shares = [Piece()] * len(pieces)
-        for at, rank in enumerate(ranks):
-            shares[rank] = Piece(bounds[at], bounds[at + 1])
+        for place, rank in enumerate(ranks):
+            shares[rank] = Piece(bounds[place], bounds[place + 1])
         yield Window(held, tuple(shares))
 
 

@@ -25,8 +25,8 @@ from sharding.parallel.slices import ParameterSlice
 
 def groups_by_name(parameters: Mapping[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, dict[str, Any]]:
     """Return the group of each parameter. Call it before DeepSpeed puts master weights into the groups."""
-    groups = {id(one): group for group in optimizer.param_groups for one in group["params"]}
-    return {name: groups[id(one)] for name, one in parameters.items() if has_values(one)}
+    groups = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
+    return {name: groups[id(parameter)] for name, parameter in parameters.items() if has_values(parameter)}
 
 
 class WeightUpdate:
@@ -38,7 +38,7 @@ class WeightUpdate:
         optimizer: the optimizer that DeepSpeed returned.
         slices: what this rank holds of each parameter.
         ranks: the local ranks.
-        threads: that update weights in the machine's memory.
+        threads: the number of threads that update weights in host memory.
         after: called at the end of each update.
     """
 
@@ -70,9 +70,11 @@ class WeightUpdate:
         self._is_fused = True
 
     def begin(self) -> None:
-        """Count the step, and `release_gathered`."""
+        """Start an update: release gathered parameters, count the step, and compute its factors."""
         self.release_gathered()
-        masters = {id(one.master): (one.master, self._groups[name]) for name, one in self._fragments.items()}
+        masters = {
+            id(fragment.master): (fragment.master, self._groups[name]) for name, fragment in self._fragments.items()
+        }
         self._factors = {key: self._inner.begin_step(master, group) for key, (master, group) in masters.items()}
 
     def release_gathered(self) -> None:
@@ -100,12 +102,12 @@ class WeightUpdate:
         computed = self._computed(name)
         if self._is_fused and fused_update(rule, factors, master, gradient, states, scale, computed):
             return
-        for weights, given, used, *state in zip(
-            *(torch.split(one, BLOCK) for one in (master, gradient, computed, *states)), strict=True
+        for weights, gradient_block, module_block, *state in zip(
+            *(torch.split(tensor, BLOCK) for tensor in (master, gradient, computed, *states)), strict=True
         ):
-            update_elements(rule, factors, weights, moved(given, weights.device), state, scale, self._threads)
-            if used.data_ptr() != weights.data_ptr():
-                copy_values(used, weights)
+            update_elements(rule, factors, weights, moved(gradient_block, weights.device), state, scale, self._threads)
+            if module_block.data_ptr() != weights.data_ptr():
+                copy_values(module_block, weights)
 
     @torch.no_grad()
     def replace_own(self, name: str, weights: Tensor) -> None:

@@ -48,26 +48,27 @@ def find_fragments(parameters: Mapping[str, Any], optimizer: Any) -> dict[str, F
         optimizer: the optimizer that DeepSpeed returned.
     """
     parameters = {name: parameter for name, parameter in parameters.items() if has_values(parameter)}
-    found: dict[str, Fragment | None]
+    fragments: dict[str, Fragment | None]
+    # DeepSpeed has a class of optimizer for each ZeRO stage and dtype. Their attributes tell them apart.
     if isinstance(optimizer, MasterWeights):
-        found = {name: _whole(optimizer.masters[id(parameter)]) for name, parameter in parameters.items()}
+        fragments = {name: _whole(optimizer.masters[id(parameter)]) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "fp32_partitioned_groups_flat"):
-        found = {name: _of_zero_3(parameter, optimizer) for name, parameter in parameters.items()}
+        fragments = {name: _of_zero_3(parameter, optimizer) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "single_partition_of_fp32_groups"):
         masters = optimizer.single_partition_of_fp32_groups
-        found = {name: _of_group(parameter, masters) for name, parameter in parameters.items()}
+        fragments = {name: _of_group(parameter, masters) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "fp32_groups_flat_partition"):
         masters = optimizer.fp32_groups_flat_partition
-        found = {name: _of_group(parameter, masters) for name, parameter in parameters.items()}
+        fragments = {name: _of_group(parameter, masters) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "fp32_groups"):
         pairs = zip(chain(*optimizer.fp16_groups), chain(*optimizer.fp32_groups), strict=True)
         masters = {id(parameter): master for parameter, master in pairs}
-        found = {name: _whole(masters[id(parameter)]) for name, parameter in parameters.items()}
+        fragments = {name: _whole(masters[id(parameter)]) for name, parameter in parameters.items()}
     elif hasattr(optimizer, "fp32_groups_flat"):
-        found = _of_flat_groups(parameters, optimizer)
+        fragments = _of_flat_groups(parameters, optimizer)
     else:
-        found = {name: _whole(parameter) for name, parameter in parameters.items()}
-    return {name: fragment for name, fragment in found.items() if fragment is not None and fragment.count > 0}
+        fragments = {name: _whole(parameter) for name, parameter in parameters.items()}
+    return {name: fragment for name, fragment in fragments.items() if fragment is not None and fragment.count > 0}
 
 
 def _whole(master: Tensor) -> Fragment:
@@ -75,27 +76,29 @@ def _whole(master: Tensor) -> Fragment:
 
 
 def _of_group(parameter: Any, masters: list[Tensor]) -> Fragment | None:
+    """Return a fragment of a partitioned group. DeepSpeed calls the master weights `hp`, and the parameter `lp`."""
     mapping = parameter._hp_mapping
     if mapping is None:
         return None
-    here = mapping.hp_fragment_address
-    there = mapping.lp_fragment_address
-    return Fragment(masters[mapping.param_group_index], here.start, there.start, here.numel)
+    in_master = mapping.hp_fragment_address
+    in_parameter = mapping.lp_fragment_address
+    return Fragment(masters[mapping.param_group_index], in_master.start, in_parameter.start, in_master.numel)
 
 
 def _of_zero_3(parameter: Any, optimizer: Any) -> Fragment:
-    group, at, size = optimizer.grad_position[optimizer.get_param_id(parameter)]
+    group, master_start, size = optimizer.grad_position[optimizer.get_param_id(parameter)]
     start = size * optimizer._get_param_partition_rank(parameter)
     count = max(0, min(size, parameter.ds_numel - start))  # the last rank's part is padded
-    return Fragment(optimizer.fp32_partitioned_groups_flat[group], at, start, count)
+    return Fragment(optimizer.fp32_partitioned_groups_flat[group], master_start, start, count)
 
 
 def _of_flat_groups(parameters: Mapping[str, Any], optimizer: Any) -> dict[str, Fragment | None]:
+    """Return the fragments of an optimizer that flattens each group into one tensor, without partitioning it."""
     names = {id(parameter): name for name, parameter in parameters.items()}
-    found: dict[str, Fragment | None] = {}
+    fragments: dict[str, Fragment | None] = {}
     for group, master in zip(optimizer.fp16_groups, optimizer.fp32_groups_flat, strict=True):
-        at = 0
+        offset = 0
         for parameter in group:
-            found[names[id(parameter)]] = Fragment(master, at, 0, parameter.numel())
-            at += parameter.numel()
-    return found
+            fragments[names[id(parameter)]] = Fragment(master, offset, 0, parameter.numel())
+            offset += parameter.numel()
+    return fragments
