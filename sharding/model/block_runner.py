@@ -1,4 +1,6 @@
-"""Gives a custom block, which maps one tensor to another, what the built-in block has: masks, caches and ZeRO 3.
+"""Runs a user's custom block, which only maps one tensor to another, with what the built-in block supports.
+
+`BlockRunner` replaces the block's `forward`, and adds masks for packed documents, caches for generation, and ZeRO 3.
 
 A *tokenwise* block mixes tokens only in the `Attention` of `tessera.nn`. Those layers are handed the documents and the
 caches, and the block runs once. Any other block, such as a recurrent one, runs once for each document. To generate, it
@@ -85,6 +87,10 @@ class BlockRunner:
         return with_zero_gradients(y_BTD, self._block).to(x_BTD.dtype)
 
     def _with_context(self, x_BTD: Tensor, context: PassContext, weights_BT: Tensor, part: float = 1.0) -> Tensor:
+        """Run the block once, with its context, named sums and keyed random numbers.
+
+        `part` is the share of the microbatch's tokens that `x_BTD` has.
+        """
         self._hand_out(context)
         with ExitStack() as stack:
             if (sums := collecting_sums()) is not None:
@@ -106,18 +112,21 @@ class BlockRunner:
         return self._forward(x_BTD, **mask_argument(self._takes_mask, x_BTD, text_BT))
 
     def _hand_out(self, context: PassContext) -> None:
-        if self._block.training != (trains := context.keys is not None):
+        """Give the pass's context to the block's attention layers, and set the block's training mode."""
+        trains = context.keys is not None
+        if self._block.training != trains:
             self._block.train(trains)
         for attention in self._attentions:
             attention.pass_context = context
 
     def _by_document(self, x_BTD: Tensor, context: PassContext, weights_BT: Tensor) -> Tensor:
+        """Run the block on each document of the packed rows alone, and join the outputs."""
         outputs = []
         for row, lengths in enumerate(context.lengths):
             for number, (start, stop) in enumerate(pairwise([0, *accumulate(lengths)])):
                 place = slice(row, row + 1), slice(start, stop)
                 keys = context.keys and context.keys.of_row(row)
-                if keys and number:  # the first has the masks that it has in a microbatch of single texts
+                if keys and number:  # the first document keeps the row's keys, as in a row with a single text
                     keys = keys.at(f"document {number}")
                 text = None if context.text is None else context.text[place]
                 alone = replace(context, positions=None, lengths=(), keys=keys, text=text)
@@ -126,6 +135,7 @@ class BlockRunner:
         return torch.cat(outputs, 1).view_as(x_BTD)
 
     def _continued(self, x_BTD: Tensor, caches: Caches) -> Tensor:
+        """Return the output for new tokens that follow those in the caches."""
         self._hand_out(NO_CONTEXT)
         if not self._is_tokenwise:
             return torch.cat([self._computed_again(x_BTD[:, tokens], cache) for tokens, cache in caches], 1)
@@ -141,6 +151,7 @@ class BlockRunner:
         return y_BTD
 
     def _computed_again(self, x_BTD: Tensor, cache: LayerCache) -> Tensor:
+        """Append the input to the cache, run the block on all tokens so far, and return the output of the new ones."""
         all_B1SD, _ = cache.extend(x_BTD[:, None], x_BTD[:, None])
         return self._call(all_B1SD[:, 0].clone())[:, -x_BTD.shape[1] :]
 
@@ -156,8 +167,8 @@ def _token_weights(x_BTD: Tensor, text_BT: Tensor | None) -> Tensor:
 def with_zero_gradients(y: Tensor, module: nn.Module) -> Tensor:
     """Return a module's output, whose backward pass gives each of its trained parameters a gradient."""
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    same: Tensor = _ZeroGradients.apply(y, *trained)
-    return same
+    output: Tensor = _ZeroGradients.apply(y, *trained)
+    return output
 
 
 class _ZeroGradients(torch.autograd.Function):
@@ -165,7 +176,7 @@ class _ZeroGradients(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, y: Tensor, *parameters: Tensor) -> Tensor:
-        ctx.zeros = [one.new_zeros(()).expand(one.shape) for one in parameters]
+        ctx.zeros = [parameter.new_zeros(()).expand(parameter.shape) for parameter in parameters]
         return y.view_as(y)
 
     @staticmethod

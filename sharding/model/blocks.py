@@ -34,7 +34,7 @@ from sharding.plan.presets import adapted_matrices
 from sharding.plan.tensor_split import kv_heads_of
 
 MAX_FLASH_HEAD = 192
-"""Flash attention has a backward pass for heads up to this size on all cards."""
+"""Flash attention has a backward pass for heads up to this size on all GPUs."""
 
 
 class RMSNorm(nn.Module):
@@ -123,6 +123,7 @@ class Attention(nn.Module):
         q_BNTH, k_BKTH, v_BKTH = self._projected(x_BTD, first, first + tokens, context)
         if cache is not None:
             k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
+        # Several tokens after cached ones need an explicit causal mask. A sliding window also hides the oldest keys.
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
         if cache is not None and 0 < cache.window < first + tokens:
             earlier = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first)
@@ -133,7 +134,7 @@ class Attention(nn.Module):
         return y_BTD
 
     def _across_ranks(self, x_BTD: Tensor, share: TokenShare, context: PassContext) -> Tensor:
-        """Attend where context parallel ranks have the other tokens of these rows."""
+        """Compute attention when other context parallel ranks have the remaining tokens of these rows."""
         tokens = len(share.own)
         spare = x_BTD.shape[1] - tokens  # sequence parallelism pads the rows
         projected = self._projected(x_BTD, share.own.start, share.total + spare, context)
@@ -146,7 +147,7 @@ class Attention(nn.Module):
     def _projected(self, x_BTD: Tensor, first: int, length: int, context: PassContext) -> tuple[Tensor, ...]:
         """Return the queries, keys and values [B, N or K, T, H] of the tokens from `first` on, of rows this long."""
         batch, tokens, _ = x_BTD.shape
-        positions = capacity_for(length)  # so that few tables are made
+        positions = capacity_for(length)  # rounded up, so that few rotary tables are made
         cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
         q = self.q(x_BTD)
         k = self.k(x_BTD)
@@ -164,7 +165,7 @@ class Attention(nn.Module):
     def _of_whole_rows(
         self, context: PassContext, visible: Tensor | None, q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, heads: range
     ) -> Tensor:
-        """Return the attention of some of this rank's heads. The keys may begin with cached ones."""
+        """Compute attention over whole rows for some of this rank's heads. The keys may begin with cached ones."""
         batch, _, tokens, _ = q_BNTH.shape
         is_continued = k_BKTH.shape[2] > tokens
         texts = [length for row in context.lengths for length in (*row, tokens - sum(row)) if length]  # with padding

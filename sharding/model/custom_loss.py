@@ -1,5 +1,9 @@
 """A user's loss, `train.loss`, which takes the place of the cross-entropy.
 
+The head calls the loss on chunks of tokens, so that the logits of a whole microbatch never exist. A token *counts* if
+its label is not negative. *Columns* are further values for each token that the data supply and the loss asks for by
+name.
+
 Legend: B batch, T tokens, c those of a microbatch that count, n those of a chunk, V vocabulary, W packed columns.
 """
 
@@ -46,7 +50,7 @@ class CustomLoss:
         """Whether a chunk has to consist of whole rows."""
 
     def __call__(self, tensors: dict[str, Tensor]) -> object:
-        """Return what the function makes of those tensors that it asks for."""
+        """Call the user's function with the tensors that it asks for."""
         if not self._by_name:
             return self._function(tensors[LOGITS], tensors[LABELS], **self.train.loss_options)
         return self._function(**{name: tensors[name] for name in self._by_name}, **self.train.loss_options)
@@ -134,17 +138,18 @@ class MicrobatchLoss:
         return total + z_n.sum()
 
     def of_logprobs(self, chunk: Chunk, logprobs_n: Tensor) -> Tensor:
-        """Return the same, unless the loss `needs_logits`."""
+        """Return the sum of a chunk's losses from its labels' log-probabilities, unless the loss `needs_logits`."""
         return self._total(chunk, {LOGPROBS: logprobs_n})
 
     def mean(self, logits_BTV: Tensor) -> Tensor:
-        """Return what takes the place of `mean_cross_entropy`."""
+        """Return the loss from all logits at once, divided by B x T as in `mean_cross_entropy`."""
         logits_cV = self.counted(logits_BTV)
         if not len(logits_cV):
             return logits_cV.float().sum()
         return self.of_logits(self.whole, logits_cV) / self.positions
 
     def _total(self, chunk: Chunk, computed: dict[str, Tensor]) -> Tensor:
+        """Return `_checked_total`, or NaN if the user's function raises an error that `note_error` takes over."""
         try:
             return self._checked_total(chunk, computed)
         except Exception as error:
@@ -153,9 +158,10 @@ class MicrobatchLoss:
             return torch.stack([tensor.sum() for tensor in computed.values()]).sum() * math.nan
 
     def _checked_total(self, chunk: Chunk, computed: dict[str, Tensor]) -> Tensor:
+        """Call the user's function on a chunk, check the shape of its result, and return the sum of the losses."""
         # Copies, because a chunk may be computed again, and the function may write to its arguments.
-        given = {LABELS: self.labels_c, **self._columns}
-        tensors = {name: tensor[chunk.tokens].clone() for name, tensor in given.items()} | computed
+        per_token = {LABELS: self.labels_c, **self._columns}
+        tensors = {name: tensor[chunk.tokens].clone() for name, tensor in per_token.items()} | computed
         if self.needs_rows:
             tensors[ROW_LENGTHS] = self._on_device(self._row_lengths[chunk.rows].copy())
         tokens = len(tensors[LABELS])
@@ -165,9 +171,10 @@ class MicrobatchLoss:
         train = self._loss.train
         terms = len(tensors[ROW_LENGTHS]) if train.loss_of_rows else tokens
         if not isinstance(losses, Tensor) or losses.shape not in ((), (terms,)):
-            found = f"the shape {list(losses.shape)}" if isinstance(losses, Tensor) else f"a {type(losses).__name__}"
+            actual = f"the shape {list(losses.shape)}" if isinstance(losses, Tensor) else f"a {type(losses).__name__}"
             each = "each token's or each row's" if self.needs_rows else "each token's"
-            raise PartError(f"The loss {train.loss!r} must return {each} loss or their mean, but returns {found}.")
+            raise PartError(f"The loss {train.loss!r} must return {each} loss or their mean, but returns {actual}.")
         if losses.shape == (tokens,) and not train.loss_of_rows:
             trace_losses(losses, self._rows_c[chunk.tokens])
+        # A scalar is the chunk's mean, so it is multiplied back to a sum.
         return losses.float().sum() if losses.ndim else losses.float() * terms

@@ -1,5 +1,8 @@
 """The KL divergence of a tuned model from its base, from the inputs of their common head.
 
+The *base* is the same model without its LoRA adapters. `Head` calls this for a distilled microbatch, whose rows have
+passed through both.
+
 Legend: B batch, T tokens, N all B x T tokens, n those of a chunk, D hidden size, V this rank's token ids.
 """
 
@@ -47,14 +50,16 @@ def mean_divergence(
     parts = (base_BTD.detach().flatten(0, 1), tuned_ND.detach(), counts_BT.flatten()[:, None])
     total = tuned_ND.new_zeros((), dtype=torch.float32)
     gradients = []
-    for base_nD, tuned_nD, counts_n1 in zip(*(torch.split(one, size) for one in parts), strict=True):
+    for base_nD, tuned_nD, counts_n1 in zip(*(torch.split(part, size) for part in parts), strict=True):
         logits_nV = logits_of(tuned_nD.requires_grad_(torch.is_grad_enabled()))
         with torch.no_grad():
             p_nV = _probabilities(logits_of(base_nD), group)
             q_nV = _probabilities(logits_nV, group)
             total += (torch.xlogy(p_nV, p_nV / q_nV.clamp(min=_SMALLEST)) * counts_n1).sum()
+            # With p the base's probabilities and q the tuned ones, the logits' gradient is q - p. q is added below.
             g_nV = p_nV.neg()
             if is_symmetric:
+                # The reverse divergence is the sum of t = q log(q / p), and its gradient is t - q * sum(t).
                 terms_nV = (q_nV.clamp(min=_SMALLEST).log_() - p_nV.clamp_(min=_SMALLEST).log_()).mul_(q_nV)
                 own_n1 = terms_nV.sum(1, keepdim=True)
                 total += (own_n1 * counts_n1).sum()
@@ -64,12 +69,14 @@ def mean_divergence(
             gradients.append(torch.autograd.grad((logits_nV * g_nV).sum(), tuned_nD)[0])
     total = sum_over_ranks(total, group).clamp(min=0.0)
     if gradients:
+        # This term adds zero to the value, and gives `tuned_BTD` the gradients that were computed above.
         surrogate = (tuned_ND.float() * torch.cat(gradients)).sum()
         total = total + (surrogate - surrogate.detach())
     return total / len(tuned_ND)
 
 
 def _probabilities(logits_nV: Tensor, group: TensorParallelGroup) -> Tensor:
+    """Return the softmax in fp32, over a vocabulary that the ranks of `group` may divide."""
     if group.size == 1:
         return logits_nV.softmax(1, dtype=torch.float32)
     first_n1 = logits_nV.new_zeros((len(logits_nV), 1), dtype=torch.int64)

@@ -1,6 +1,7 @@
-"""The loss of rows whose tokens context parallel ranks divide.
+"""Computes the loss under context parallelism, where each rank has only some tokens of every row.
 
-All ranks get the loss of the whole rows. The gradient of each is its tokens' part, and ranks add those as copies do.
+All ranks get the loss of the whole rows. Each computes the gradient of its own tokens, and these gradients are added
+like those of data parallel ranks.
 
 Legend: B batch, T all tokens of a row, t those of a rank, D hidden size.
 """
@@ -18,13 +19,14 @@ from sharding.parallel.group import sum_over_ranks
 def divided_loss(
     head: Head, x_BtD: Tensor, labels_BT: Tensor, objective: Objective | None, share: TokenShare, *, is_distilled: bool
 ) -> Tensor:
-    """Return what `head` would make of the whole rows. A collective call.
+    """Return the loss that `head` would compute from the whole rows. A collective call.
 
     A custom loss has this rank's labels and columns, unless it needs rows.
     """
     group = share.group
     if isinstance(objective, MicrobatchLoss) and objective.needs_rows:
-        # Each rank computes all of it, so it owes only a part of the head's gradient, but all of its own tokens'.
+        # Each rank computes the whole loss, so it is divided by their number, or the head's gradient would count
+        # several times. The hook undoes that for the input, of which each rank keeps only its own tokens' gradient.
         x_BTD = share.gather(x_BtD)
         if x_BTD.requires_grad:
             x_BTD.register_hook(lambda g_BTD: g_BTD * group.size)  # type: ignore[no-untyped-call]

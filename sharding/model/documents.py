@@ -33,7 +33,7 @@ class _Boundaries:
 @lru_cache(maxsize=64)
 @torch.inference_mode(False)  # a training pass may get what an evaluation has made
 def _boundaries(lengths: tuple[int, ...], device: torch.device) -> _Boundaries:
-    """All layers share the result, so a pass copies it to the device once."""
+    """Return where the documents begin. The result is cached, so all layers of a pass share one copy to the device."""
     starts_E = torch.tensor([0, *accumulate(lengths)], dtype=torch.int32)
     return _Boundaries(starts_E.to(device, non_blocking=True), max(lengths))
 
@@ -71,7 +71,7 @@ def flash_documents(
 
 
 def _memory_efficient(q_1RNH: Tensor, k_1RNH: Tensor, v_1RNH: Tensor, documents: _Boundaries) -> Tensor:
-    """This kernel serves fp32 and older GPUs."""
+    """Compute attention with torch's memory-efficient kernel, which serves fp32 and older GPUs."""
     starts_E = documents.starts
     longest = documents.longest
     bias = None

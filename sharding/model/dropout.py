@@ -32,7 +32,9 @@ class AdapterDropout:
         self._seed = seed
         self._device = device
         self._keys_BT: Tensor | None = None
-        for name, layer in stage.named_modules() if rate else ():
+        if not rate:
+            return
+        for name, layer in stage.named_modules():
             if isinstance(layer, SlicedLinear) and layer.lora_scale:
                 weight_slice = layer.weight_slice
                 # Keys are drawn for the whole layer and then sliced, so the mask does not depend on tensor parallelism.

@@ -1,8 +1,8 @@
-"""The compiled forms of the `Kernels`: what lies between a block's products and its attention, and the loss.
+"""The compiled forms of the `Kernels`: what lies between a block's matmuls and its attention, and the loss.
 
 Each is a formula for the forward pass and one for the backward pass, which torch.compile makes into fused kernels. They
 see neither modules nor documents, and the number of tokens is a symbol. So one graph serves all blocks and
-microbatches. The products stay outside, where the compiler would call the same library for them. That way ZeRO, tensor
+microbatches. The matmuls stay outside, where the compiler would call the same library for them. That way ZeRO, tensor
 parallelism, LoRA and deferred weight gradients work as they do without it.
 
 Legend: B batch, T tokens, R all B x T tokens, D the last dimension, N heads, H head size, V vocabulary.
@@ -43,6 +43,7 @@ def _norm_gradients(g: Tensor, x: Tensor, weight_D: Tensor, eps: float) -> tuple
 
 
 def _turn(x_RNH: Tensor, cos_RH: Tensor, sin_RH: Tensor) -> Tensor:
+    """Apply the rotary embedding. With negated sines, this is its backward pass."""
     first, second = x_RNH.chunk(2, dim=-1)
     return x_RNH * cos_RH[:, None] + torch.cat((-second, first), dim=-1) * sin_RH[:, None]
 
@@ -93,6 +94,7 @@ def _loss_with_gradient(logits_RV: Tensor, index_R1: Tensor, ones_R1: Tensor, z_
     largest_R1 = fp32_RV.amax(1, keepdim=True)
     log_z_R1 = largest_R1 + (fp32_RV - largest_R1).exp().sum(1, keepdim=True).log()
     is_label_RV = torch.arange(logits_RV.shape[1], device=logits_RV.device) == index_R1
+    # The cross-entropy's gradient is softmax - one-hot. The z-loss, z * log^2 Z, adds 2 z log Z * softmax.
     g_RV = (fp32_RV - log_z_R1).exp() * (1 + 2 * z_loss * log_z_R1) - is_label_RV * ones_R1
     return logits_RV.gather(1, index_R1).float() - log_z_R1, g_RV.to(logits_RV.dtype)
 
@@ -106,7 +108,10 @@ def _compiled(formula: Callable[..., Any], backend: str) -> Callable[..., Any]:
 
 
 class _Fused(torch.autograd.Function):
-    """Keeps the inputs from `first_kept` on. The backward formula returns the gradients of the first inputs."""
+    """Joins a forward and a backward formula into one differentiable function.
+
+    It keeps the inputs from `first_kept` on. The backward formula returns the gradients of the first inputs.
+    """
 
     @staticmethod
     def forward(ctx: Any, forward: Any, backward: Any, first_kept: int, *inputs: Tensor) -> Tensor:
@@ -118,9 +123,14 @@ class _Fused(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        found = ctx.formula(gradients[0], *ctx.saved_tensors)
+        input_gradients = ctx.formula(gradients[0], *ctx.saved_tensors)
         needed = ctx.needs_input_grad[3:]
-        return None, None, None, *(found[number] if is_needed else None for number, is_needed in enumerate(needed))
+        return (
+            None,
+            None,
+            None,
+            *(input_gradients[number] if is_needed else None for number, is_needed in enumerate(needed)),
+        )
 
 
 class Fusions:
@@ -151,14 +161,14 @@ class Fusions:
     def loss(self, logits_RV: Tensor, index_R1: Tensor, ones_R1: Tensor, z_loss: float) -> tuple[Tensor, Tensor]:
         """See `logit_gradient`."""
         with torch.no_grad():
-            found: tuple[Tensor, Tensor] = self._call(_loss_with_gradient, (logits_RV, index_R1, ones_R1), (z_loss,))
-        return found
+            results: tuple[Tensor, Tensor] = self._call(_loss_with_gradient, (logits_RV, index_R1, ones_R1), (z_loss,))
+        return results
 
     def fp8_cast(self, x_RD: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
         """See `cast_to_fp8`. The width is a symbol, too, so one graph for each type serves all layers of any model."""
         with torch.no_grad():
-            found: tuple[Tensor, Tensor, Tensor] = self._call(cast_to_fp8, (x_RD,), (dtype,), fixed_dims=0)
-        return found
+            results: tuple[Tensor, Tensor, Tensor] = self._call(cast_to_fp8, (x_RD,), (dtype,), fixed_dims=0)
+        return results
 
     def _apply(
         self,
@@ -183,7 +193,8 @@ class Fusions:
         constants: tuple[float | torch.dtype, ...],
         fixed_dims: int = 1,
     ) -> Any:
-        """A graph is only for tensors with the same strides, class and `requires_grad`, so these are made alike."""
+        """Call a formula in its compiled form. The last `fixed_dims` dimensions have fixed sizes in its graph."""
+        # A graph serves only tensors with the same strides, class and `requires_grad`, so these are made alike.
         plain = [tensor.contiguous().view(-1).view(tensor.shape).detach() for tensor in tensors]
         compiled = _compiled(formula, BACKEND)
         if not self.may_compile:
@@ -196,4 +207,5 @@ class Fusions:
 
 
 def _for_all_rows(batch: int, *tables_TH: Tensor) -> tuple[Tensor, ...]:
+    """Repeat rotary tables for each row of the batch, to match inputs whose rows are flattened."""
     return tables_TH if batch == 1 else tuple(table_TH.repeat(batch, 1) for table_TH in tables_TH)

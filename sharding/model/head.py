@@ -1,6 +1,6 @@
 """The model's last layer, which also computes the loss without ever having all logits.
 
-The loss and its gradients are computed together, for a chunk of the tokens at a time. So no product is computed twice,
+The loss and its gradients are computed together, for a chunk of the tokens at a time. So no matmul is computed twice,
 and the backward pass only scales what the forward pass has found.
 
 Legend: B batch, T tokens, N all B x T tokens, n those of a chunk, D hidden size, V this rank's token ids.
@@ -59,7 +59,7 @@ class Head(ColumnParallelLinear):
         """Return logits [B, T, V]; with labels, what `mean_cross_entropy` would make of them.
 
         The loss is computed in this method because ZeRO 3 gathers the weight for it. It allows one backward pass.
-        With an `objective`, the result is that one's.
+        With an `objective`, it returns that loss instead.
         With `is_distilled`, it is the mean KL divergence of the odd rows from the even ones.
         """
         if labels_BT is None:
@@ -80,11 +80,13 @@ class Head(ColumnParallelLinear):
         return sum_over_ranks(pad(logits, (self._ids.start, self._vocab_size - self._ids.stop)), self._group)
 
     def _with_rows(self, logits: Tensor, x: Tensor) -> Tensor:
+        """Add what the separately trained token rows contribute to the logits, if there are any."""
         return logits if self.trained_rows is None else self.trained_rows.add_logits(logits, x, self.token_rows)
 
     def _of_scores(self, x_BTD: Tensor, labels_BT: Tensor, objective: Callable[[Tensor], Tensor]) -> Tensor:
-        """A sequence's weight in the gradient is known only when all scores are.
+        """Return the `objective` of the sequences' scores, each of which is a sum of log-probabilities.
 
+        A sequence's weight in the gradient is known only when all scores are.
         A frozen head keeps a gradient for each sequence until then. A trained one would need as many copies of its
         weight, so it computes the logits a second time.
         """
@@ -97,6 +99,7 @@ class Head(ColumnParallelLinear):
             return objective(scores_B)
         loss = objective(scores_B.requires_grad_())
         weights_N = torch.autograd.grad(loss, scores_B)[0].repeat_interleave(tokens) * -labels_BT.numel()
+        # The result has the value of `loss`, and the gradient of the cross-entropy with these weights for the tokens.
         weighted = self._in_chunks(x_BTD, labels_BT, weights_N)
         return loss.detach() + (weighted - weighted.detach())
 
@@ -106,7 +109,7 @@ class Head(ColumnParallelLinear):
         return self._in_chunks(x, labels_BT)
 
     def _has_few_logits(self, labels: Tensor) -> bool:
-        """If so, computing all at once takes fewer operations."""
+        """Whether the logits are few enough to compute at once, which takes fewer operations than chunks."""
         return self._group.size == 1 and labels.numel() * self._vocab_size <= loss_chunks.FEW_LOGITS
 
     def _custom_mean(self, x_BTD: Tensor, labels_BT: Tensor, loss: MicrobatchLoss) -> Tensor:
@@ -134,9 +137,10 @@ class Head(ColumnParallelLinear):
     def _in_chunks(
         self, x: Tensor, labels: Tensor, weights_N: Tensor | None = None, custom: MicrobatchLoss | None = None
     ) -> Tensor:
+        """Return the mean loss, computed together with its gradients a chunk at a time; see `add_losses`."""
         trained = self.weight if self.trained_rows is None else self.token_rows
-        given = (x, trained) if torch.is_grad_enabled() else (x.detach(), trained.detach())
-        loss: Tensor = _MeanLoss.apply(*given, labels, self, weights_N, custom)
+        inputs = (x, trained) if torch.is_grad_enabled() else (x.detach(), trained.detach())
+        loss: Tensor = _MeanLoss.apply(*inputs, labels, self, weights_N, custom)
         return loss
 
     def _places(self, labels_N: Tensor) -> tuple[Tensor, Tensor]:
@@ -154,7 +158,7 @@ class Head(ColumnParallelLinear):
         weights_N: Tensor | None = None,
         custom: MicrobatchLoss | None = None,
     ) -> Tensor:
-        """Return the sum of the tokens' losses, and write its gradients for input and weight where there is a place.
+        """Return the sum of the tokens' losses. Write its gradients to `g_ND` (input) and `g_VD` (weight), if given.
 
         With trained rows, `g_VD` is their gradient. `weights_N` multiply the gradients of the tokens.
         With a `custom` loss, the tokens are those that it counts.
@@ -166,8 +170,10 @@ class Head(ColumnParallelLinear):
         chosen_N1 = torch.empty_like(index_N1, dtype=torch.float32)
         needs_gradient = g_ND is not None or g_VD is not None
         custom_totals = []
-        for chunk in token_chunks(len(x_ND), size) if custom is None else custom.chunks(size):
+        chunks = token_chunks(len(x_ND), size) if custom is None else custom.chunks(size)
+        for chunk in chunks:
             tokens = chunk.tokens
+            # First the chunk's loss and `p_nV`, the gradient of its logits. Then the gradients of input and weight.
             p_nV: Tensor | None = None
             if custom is not None and custom.needs_logits:
                 total, p_nV = self._of_logits(partial(custom.of_logits, chunk), x_ND[tokens], needs_gradient)
@@ -189,7 +195,7 @@ class Head(ColumnParallelLinear):
                 if g_ND is not None:
                     g_ND[tokens] += p_nV @ self.token_rows
             if g_VD is not None:
-                g_VD.addmm_(p_nV.T, x_ND[tokens], beta=int(tokens.start > 0))
+                g_VD.addmm_(p_nV.T, x_ND[tokens], beta=int(tokens.start > 0))  # the first chunk overwrites
             del p_nV  # before the next logits exist
         if g_ND is not None:
             g_ND.mul_(counts_N1.to(g_ND.dtype))
@@ -242,6 +248,8 @@ def _value_and_gradient(loss: Callable[[Tensor], Tensor], x: Tensor) -> tuple[Te
 
 
 class _MeanLoss(torch.autograd.Function):
+    """Computes the loss and its gradients in the forward pass. The backward pass only scales them."""
+
     @staticmethod
     def forward(
         ctx: Any,
@@ -254,7 +262,7 @@ class _MeanLoss(torch.autograd.Function):
     ) -> Tensor:
         x_ND = x_BTD.flatten(0, -2)
         needed = zip((x_ND, weight), ctx.needs_input_grad, strict=False)
-        ctx.gradients = [one.new_empty(one.shape) if is_needed else None for one, is_needed in needed]
+        ctx.gradients = [tensor.new_empty(tensor.shape) if is_needed else None for tensor, is_needed in needed]
         ctx.shape = x_BTD.shape
         ctx.tokens = len(x_ND)
         ctx.take = head.take if head.trained_rows is None else None
@@ -266,7 +274,9 @@ class _MeanLoss(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         if ctx.gradients is None:
             raise RuntimeError("the loss in chunks allows one backward pass")
-        g_ND, g_VD = (None if one is None else one.mul_(gradients[0] / ctx.tokens) for one in ctx.gradients)
+        g_ND, g_VD = (
+            None if gradient is None else gradient.mul_(gradients[0] / ctx.tokens) for gradient in ctx.gradients
+        )
         ctx.gradients = None
         if g_VD is not None and ctx.take is not None:  # so that it is freed before the layers' backward pass
             ctx.take(g_VD)

@@ -1,4 +1,9 @@
-"""The values of parameters before the first step. They depend on the name of a parameter, and not on the layout."""
+"""The values of parameters before the first step. They depend on the name of a parameter, and not on the layout.
+
+So every stage and rank can build its own part, and together they have the model that one process would build. A value
+comes from an adapter or the pretrained model, from a user's constructor, or from a generator that is seeded with the
+name.
+"""
 
 from __future__ import annotations
 
@@ -65,9 +70,9 @@ class InitialValues:
         if (
             self._model.adapter
             and is_adapter(name)
-            and (given := self._adapter.value(self._model, name, shape)) is not None
+            and (stored := self._adapter.value(self._model, name, shape)) is not None
         ):
-            return _rounded(torch.from_numpy(given), self._model)
+            return _rounded(torch.from_numpy(stored), self._model)
         if self._model.is_new_architecture:
             return _rounded(self._initializer.value(name, shape, _named_seed(self._seed, name)), self._model)
         if (source := self.source(name, shape)) is None:
@@ -129,8 +134,9 @@ class InitialValues:
     def _usual(self, place: str, name: str, shape: Sequence[int]) -> Tensor:
         return initial_value(self._model, self._seed, f"{place}.{name}", shape)
 
-    def _completed(self, given: Tensor, name: str, shape: Sequence[int]) -> Tensor:
-        value = given.detach().float()
+    def _completed(self, constructed: Tensor, name: str, shape: Sequence[int]) -> Tensor:
+        """Return a constructor's parameter, rounded to the model's dtype, with the usual values in place of NaN."""
+        value = constructed.detach().float()
         if value.isnan().any():
             value = value.where(~value.isnan(), initial_value(self._model, self._seed, name, shape))
         return _rounded(value, self._model)
@@ -165,7 +171,7 @@ def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]
 
     It is fp32, but rounded to the model's type.
 
-    Their standard deviation is 1 for the embedding and 1/sqrt(input size) for other matrices. Matrices that add to the
+    The standard deviation is 1 for the embedding and 1/sqrt(input size) for other matrices. Matrices that add to the
     residual stream are divided by sqrt(2 L), so that its variance does not grow with depth (as in GPT-2). Adapters
     begin as in peft: A is uniform within 1/sqrt(input size), and B is zero.
     """

@@ -54,9 +54,9 @@ class PassContext:
     is_distilled: bool = False
     """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
     probe: AttentionProbe | None = None
-    """What is shown the queries and keys of each layer, in a pass that is measured."""
+    """Gets the queries and keys of each layer, in a pass whose attention logits are measured."""
     keeping: Keeping = Keeping()  # noqa: RUF009 - it is frozen
-    """What the pass keeps in spite of activation checkpointing."""
+    """Which activations the pass keeps on the GPU in spite of activation checkpointing."""
     kernels: Kernels = EAGER
     """The stage's kernels when the pass began. A block that is computed again needs the same ones."""
     keys: RowKeys | None = None
@@ -64,7 +64,7 @@ class PassContext:
     text: Tensor | None = None
     """For a custom block: which tokens are no padding, [B, T]. None means that all are text."""
     share: TokenShare | None = None
-    """With context parallelism: the tokens of the pass. `lengths` are those of whole rows, and the tensors are not."""
+    """With context parallelism: the tokens of the pass. The tensors have only these, but `lengths` has whole rows."""
 
     @classmethod
     def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu", separator: int | None = None) -> PassContext:
@@ -88,7 +88,9 @@ class PassContext:
 
     def of_odd_rows(self) -> PassContext:
         """Return the context of either half of a distilled microbatch."""
-        ids, positions, text = (None if one is None else one[1::2] for one in (self.ids, self.positions, self.text))
+        ids, positions, text = (
+            None if tensor is None else tensor[1::2] for tensor in (self.ids, self.positions, self.text)
+        )
         lengths = self.lengths[1::2]
         return replace(self, ids=ids, positions=positions, text=text, lengths=lengths, is_distilled=False, keys=None)
 
@@ -116,7 +118,7 @@ class StageModule(nn.Module, ABC):
     balance: LoadBalance | None = None
     """What balances the experts of a mixture whose routers learn."""
     fp8: Fp8Products | None = None
-    """What computes the products of the blocks after `use_fp8`."""
+    """What computes the matmuls of the blocks after `use_fp8`."""
 
     def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return the context of a microbatch with these labels. Raises ValueError if the separator is not known yet."""
@@ -129,7 +131,10 @@ class StageModule(nn.Module, ABC):
         """Compute all but the head: return x_BTW for the next stage, or the head's input x_BTD on the last stage."""
 
     def call_block(self, block: Callable[..., Any], later: int, context: PassContext, x: Tensor, *others: Any) -> Any:
-        """Return what a block makes of its arguments, with activation checkpointing. `later` blocks follow it."""
+        """Call a block, with activation checkpointing unless it is among the last `context.keeping.blocks`.
+
+        `later` is the number of blocks that follow it in this stage.
+        """
         if not context.is_regular:
             block = partial(_with_any_length, block)
         if not (self.activation_checkpointing and torch.is_grad_enabled()):
@@ -167,6 +172,7 @@ class StageModule(nn.Module, ABC):
         return self._through_head(y, labels_BT, objective, context.share)
 
     def _beside_base(self, x: Tensor, labels_BT: Tensor | None, half: PassContext) -> Tensor:
+        """Compute a distilled microbatch: the even rows without adapters and gradients, and the odd rows with them."""
         with torch.no_grad(), without_adapters(self):
             base = self.hidden(x[0::2].contiguous(), None, half)
         tuned = self.hidden(x[1::2].contiguous(), None, half)
@@ -208,7 +214,7 @@ class StageModule(nn.Module, ABC):
         """Let the linear layers of the blocks multiply in FP8.
 
         Routers do not, since rounding would change their choices, nor do layers that would be mostly padding. Routed
-        experts do not either: torchao's grouped product needs each expert's rows to be a multiple of 16.
+        experts do not either: torchao's grouped matmul needs each expert's rows to be a multiple of 16.
         """
         layers: list[SlicedLinear] = []
         for block in self.layers.values():
@@ -230,5 +236,9 @@ def _with_any_length(block: Callable[..., Any], x: Tensor, *others: Any) -> Any:
 
 
 def _unmoved(tensor: Tensor) -> Tensor:
-    """A saved output would keep its own graph alive. ZeRO 3 exchanges the values of a parameter until it is used."""
+    """Save a tensor for the backward pass where it is.
+
+    It is detached, since a saved output would keep its own graph alive. A parameter is not, because ZeRO 3 exchanges
+    its values until it is used.
+    """
     return tensor if isinstance(tensor, nn.Parameter) else tensor.detach()

@@ -50,7 +50,7 @@ Sample = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class KernelShapes:
-    """What decides the graphs of one shard."""
+    """The sizes and settings that decide which graphs one shard compiles."""
 
     device: str
     dtype: str
@@ -130,7 +130,7 @@ class KernelShapes:
                     yield "rotation", (x_BTNH, angles_TH.cos(), angles_TH.sin())
             yield "swiglu", (activation(self.columns), activation(self.columns))
         if self.has_fp8_products:
-            # Inductor chooses its tiles by these sizes.
+            # Inductor chooses its tiles by these sizes. They are rounded up to multiples of FP8's, at least two.
             sizes = [max(2, -(-size // fp8.MULTIPLE)) * fp8.MULTIPLE for size in (self.tokens, self.hidden_size)]
             for fp8_type in dict.fromkeys(fp8.factor_types()):
                 yield "fp8_cast", (rows(*sizes), fp8_type)
@@ -153,10 +153,13 @@ def results_of(kernel: Callable[..., Any], sample: Sample) -> tuple[Tensor, ...]
 def largest_distance(eager: Callable[..., Any], compiled: Callable[..., Any], sample: Sample) -> float:
     """Return the largest relative distance between the results of two kernels; infinite if one is no number."""
     distances = []
-    for expected, found in zip(results_of(eager, sample), results_of(compiled, sample), strict=True):
+    for expected, actual in zip(results_of(eager, sample), results_of(compiled, sample), strict=True):
         if expected.element_size() == 1:  # FP8 has no arithmetic
-            expected, found = expected.bfloat16(), found.bfloat16()
-        size, distance = (torch.linalg.vector_norm(one, dtype=torch.float32) for one in (expected, found - expected))
+            expected = expected.bfloat16()
+            actual = actual.bfloat16()
+        size, distance = (
+            torch.linalg.vector_norm(tensor, dtype=torch.float32) for tensor in (expected, actual - expected)
+        )
         distances.append(float(distance / size.clamp(min=torch.finfo(torch.float32).tiny)))
     return max(distances) if all(map(math.isfinite, distances)) else math.inf
 
@@ -176,7 +179,7 @@ def seconds_of(kernel: Callable[..., Any], sample: Sample) -> float:
 
 
 def _end_with_parent() -> None:
-    """The process leads a group, which also has the compilers that it has started."""
+    """Kill this process and its compilers when standard input closes, or at the deadline. They form one group."""
     if not select.select([sys.stdin], [], [], DEADLINE_S)[0]:
         sys.stdout.write(f"\nit took more than {DEADLINE_S:.0f} s\n")
         sys.stdout.flush()

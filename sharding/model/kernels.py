@@ -1,4 +1,4 @@
-"""The eager forms of what lies between a block's products: RMSNorm, rotation, SwiGLU and causal attention.
+"""The eager forms of what lies between a block's matmuls: RMSNorm, rotation, SwiGLU and causal attention.
 
 Norm and rotation have backward passes of their own: fewer passes over memory, and less to keep, than autograd's.
 `sharding.model.fusions` has the compiled forms. In a block that is compiled as a whole,
@@ -52,7 +52,10 @@ class _RMSNorm(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, Tensor | None, None]:
-        """LayerNorm's fused kernel with a mean of 0 gives the same, but for the mean that it takes from the result."""
+        """Compute the gradients with LayerNorm's fused kernel, given a mean of 0.
+
+        That kernel also subtracts a mean from the input's gradient, which is added back here.
+        """
         x, weight_D, scale = ctx.saved_tensors
         g = gradients[0].float().contiguous()
         fp32_D = weight_D.float()
@@ -76,12 +79,15 @@ def rotated(x: Tensor, cos_H: Tensor, sin_H: Tensor) -> Tensor:
 
 
 def _turn(x: Tensor, cos_H: Tensor, sin_H: Tensor, direction: int) -> Tensor:
-    """The result has the layout of x, so that neither attention nor a projection has to copy it."""
-    given = x if accelerator(x.device).casts_in_kernels else x.float()
+    """Rotate x forwards (`direction` 1) or backwards (-1).
+
+    The result has the layout of x, so that neither attention nor a projection has to copy it.
+    """
+    source = x if accelerator(x.device).casts_in_kernels else x.float()
     sines = sin_H[..., : x.shape[-1] // 2]
-    fp32 = given * cos_H
-    y = fp32 if given.dtype is fp32.dtype else torch.empty_like(fp32, dtype=x.dtype)
-    first, second = given.chunk(2, dim=-1)
+    fp32 = source * cos_H
+    y = fp32 if source.dtype is fp32.dtype else torch.empty_like(fp32, dtype=x.dtype)
+    first, second = source.chunk(2, dim=-1)
     fp32_first, fp32_second = fp32.chunk(2, dim=-1)
     y_first, y_second = y.chunk(2, dim=-1)
     torch.addcmul(fp32_first, second, sines, value=-direction, out=y_first)
@@ -139,7 +145,7 @@ def logit_gradient(logits_nV: Tensor, index_n1: Tensor, ones_n1: Tensor, z_loss:
 
 @dataclass(frozen=True)
 class Kernels:
-    """The functions that a pass of the built-in decoder calls between its products. Each may be a compiled one."""
+    """The functions that a pass of the built-in decoder calls between its matmuls. Each may be a compiled one."""
 
     norm: Callable[[Tensor, Tensor, float], Tensor] = rms_norm
     rotation: Callable[[Tensor, Tensor, Tensor], Tensor] = rotated_heads
@@ -156,8 +162,10 @@ def causal_attention(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor) -> Tensor:
     """Return [B, N, T, H]. On a CPU, each block of queries gets only the keys up to its end: a quarter less time."""
     tokens = q_BNTH.shape[2]
     grouped = k_BKTH.shape[1] != q_BNTH.shape[1]
-    gains = _HAS_GROUPED_KERNEL and q_BNTH.is_cpu and 2 * QUERY_BLOCK <= tokens <= MAX_BLOCKED_TOKENS
-    if not gains or torch.compiler.is_compiling() or torch.overrides.has_torch_function((q_BNTH,)):  # is traced
+    blocks_are_faster = _HAS_GROUPED_KERNEL and q_BNTH.is_cpu and 2 * QUERY_BLOCK <= tokens <= MAX_BLOCKED_TOKENS
+    if (
+        not blocks_are_faster or torch.compiler.is_compiling() or torch.overrides.has_torch_function((q_BNTH,))
+    ):  # is traced
         return scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, is_causal=True, enable_gqa=grouped)
     y_BNTH: Tensor = _BlockedAttention.apply(q_BNTH, k_BKTH, v_BKTH)
     return y_BNTH
@@ -174,7 +182,10 @@ def _blocks(q_BNTH: Tensor) -> Iterator[tuple[slice, slice, Tensor]]:
 
 
 class _BlockedAttention(torch.autograd.Function):
-    """Calls torch's kernels itself, because autograd would keep each block's output besides the whole one."""
+    """Causal attention on a CPU, one block of queries at a time.
+
+    It calls torch's kernels itself, because autograd would keep each block's output besides the whole one.
+    """
 
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
@@ -192,11 +203,13 @@ class _BlockedAttention(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         q, k, v, y, *sums = ctx.saved_tensors
-        g_q, g_k, g_v = torch.empty_like(q), *(torch.zeros_like(one, dtype=torch.float32) for one in (k, v))
+        g_q = torch.empty_like(q)
+        g_k = torch.zeros_like(k, dtype=torch.float32)
+        g_v = torch.zeros_like(v, dtype=torch.float32)
         for (queries, keys, mask), log_sums in zip(_blocks(q), sums, strict=True):
-            given = gradients[0][:, :, queries], q[:, :, queries], k[:, :, keys], v[:, :, keys], y[:, :, queries]
+            inputs = gradients[0][:, :, queries], q[:, :, queries], k[:, :, keys], v[:, :, keys], y[:, :, queries]
             g_q[:, :, queries], of_k, of_v = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward(
-                *given, log_sums, 0.0, False, attn_mask=mask
+                *inputs, log_sums, 0.0, False, attn_mask=mask
             )
             g_k[:, :, keys].add_(of_k)
             g_v[:, :, keys].add_(of_v)

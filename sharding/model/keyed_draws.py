@@ -1,5 +1,8 @@
 """Replaces the random numbers that transformers' modules and custom blocks draw by those of `RowKeys`.
 
+A microbatch may be recomputed elsewhere, and must then meet the same dropout masks. So `keyed_draws` intercepts torch's
+random operators, and fills their results from hashes of each row's *key* (`row_keys.py`).
+
 The code that draws is not ours, so a tensor's shape has to tell which row each of its values belongs to. A trial before
 the run confirms that: a row must come out the same alone as in a microbatch.
 
@@ -28,7 +31,7 @@ _UNIFORM = (aten.rand, aten.rand_like, aten.uniform_, aten.uniform)
 _NORMAL = (aten.randn, aten.randn_like, aten.normal_, aten.normal)
 _BERNOULLI = (aten.bernoulli, aten.bernoulli_)
 _SCATTERS = (aten.index_add, aten.index_add_, aten.index_put, aten.index_put_, aten.index_copy, aten.index_copy_)
-"""They put the results for picked tokens back."""
+"""The operators that put the results for gathered tokens back, which ends an expert's computation."""
 
 
 class UnkeyedDrawError(ValueError):
@@ -47,17 +50,20 @@ def draws_numbers(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> boo
     """Whether a call of one of torch's operators is random. Fused attention is only so with dropout."""
     if torch.Tag.nondeterministic_seeded not in func.tags:
         return False
-    given = _by_name(func, args, kwargs)
-    return all(given.get(switch) not in (0, False) for switch in ("dropout_p", "dropout", "train", "training"))
+    arguments = _by_name(func, args, kwargs)
+    return all(arguments.get(switch) not in (0, False) for switch in ("dropout_p", "dropout", "train", "training"))
 
 
 def _by_name(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Return all arguments of an operator's call by name, with their defaults."""
     declared = func._schema.arguments
-    defaults = {one.name: one.default_value for one in declared}
+    defaults = {argument.name: argument.default_value for argument in declared}
     return defaults | dict(zip(defaults, args, strict=False)) | kwargs
 
 
 class _Draws(TorchDispatchMode):
+    """Intercepts torch's operators, and replaces the results of the random ones."""
+
     def __init__(self, keys: RowKeys, tokens: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._keys = keys
@@ -85,6 +91,7 @@ class _Draws(TorchDispatchMode):
         return self._keys.at(self._count)
 
     def _note_gather(self, func: Any, args: Sequence[Any], result: Tensor) -> None:
+        """Remember which tokens an indexing call picks, as for an expert, so that draws can use their keys."""
         source, *indices = args
         leading = tuple(source.shape[:-1])
         if result.ndim != 2 or leading not in ((self._rows * self._tokens,), (self._rows, self._tokens)):
@@ -92,13 +99,18 @@ class _Draws(TorchDispatchMode):
         if func is aten.index_select.default:
             takes_tokens = indices[0] == 0
         else:
-            axes = [1 if one is None or one.dtype is not torch.bool else one.ndim for one in indices[0]]
+            # A boolean mask indexes as many axes as it has, and any other index one.
+            axes = [1 if index is None or index.dtype is not torch.bool else index.ndim for index in indices[0]]
             takes_tokens = sum(axes) == len(leading)
         if takes_tokens:
             self._gather = len(result), lambda places_BT: func(places_BT.view(leading), *indices)
 
     def _bits(self, shape: Sequence[int], device: torch.device) -> Tensor:
-        """Return uniform int32 values for a tensor of this shape."""
+        """Return uniform int32 values for a tensor of this shape.
+
+        The shape is tried as [tokens, width], [T, B, width], [B, N, T, T] and [a multiple of B, ...], in this order.
+        Any other shape gets values that all rows of the step share.
+        """
         rows = self._rows
         tokens = self._tokens
         is_gathered = self._gather is not None and tuple(shape[:1]) == self._gather[:1]
@@ -118,6 +130,7 @@ class _Draws(TorchDispatchMode):
         return random_bits(keys.of_step(device), shape)
 
     def _keys_of_tokens(self, count: int, device: torch.device) -> Tensor:
+        """Return the keys of the `count` gathered tokens, or else of all, and advance them for the next draw."""
         places = torch.arange(self._rows * self._tokens, device=device)
         if self._token_keys is None:
             keys_B = self._keys.at("tokens").tensor(device)
@@ -129,50 +142,53 @@ class _Draws(TorchDispatchMode):
         return keys_n
 
     def _drawn(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Return a random operator's result from keyed numbers. An unknown operator is decomposed into known ones."""
         kind = func.overloadpacket
-        given = _by_name(func, args, kwargs)
+        arguments = _by_name(func, args, kwargs)
         if kind is aten.native_dropout:
-            x = given["input"]
-            is_kept = is_below(self._bits(x.shape, x.device), 1 - given["p"])
-            return x * is_kept / (1 - given["p"] or 1), is_kept
+            x = arguments["input"]
+            is_kept = is_below(self._bits(x.shape, x.device), 1 - arguments["p"])
+            # `or 1` avoids a division by zero when everything is dropped.
+            return x * is_kept / (1 - arguments["p"] or 1), is_kept
         if kind not in (*_UNIFORM, *_NORMAL, *_BERNOULLI, aten.exponential_):
             with self:
                 result = func.decompose(*args, **kwargs)
             if result is NotImplemented:
                 raise UnkeyedDrawError(f"torch's {kind.__name__} cannot follow the seed of a run")
             return result
-        target = _target(func, given)
+        target = _target(func, arguments)
         bits = self._bits(target.shape, target.device)
-        chance = given["self"] if func is aten.bernoulli.default else given.get("p")
+        chance = arguments["self"] if func is aten.bernoulli.default else arguments.get("p")
         if isinstance(chance, float):
             return target.copy_(is_below(bits, chance))
+        # The top 23 bits, from -2**22 on, are shifted to the middles of 2**23 equal intervals.
         uniform = (bits >> 9).float().add_(2**22 + 0.5).div_(2**23)  # strictly between 0 and 1
-        return target.copy_(_distributed(kind, uniform, given, chance))
+        return target.copy_(_distributed(kind, uniform, arguments, chance))
 
 
-def _target(func: Any, given: dict[str, Any]) -> Tensor:
+def _target(func: Any, arguments: dict[str, Any]) -> Tensor:
     """Return the tensor that a random operator fills."""
     if func.overloadpacket.__name__.endswith("_"):
-        written: Tensor = given["self"]
+        written: Tensor = arguments["self"]
         return written
-    options = {name: given.get(name) for name in ("dtype", "device")}
-    if given.get("size") is not None:
-        return torch.empty(given["size"], **options)
-    tensors = [value for value in given.values() if isinstance(value, Tensor)]
+    options = {name: arguments.get(name) for name in ("dtype", "device")}
+    if arguments.get("size") is not None:
+        return torch.empty(arguments["size"], **options)
+    tensors = [value for value in arguments.values() if isinstance(value, Tensor)]
     shape = torch.broadcast_shapes(*(tensor.shape for tensor in tensors))  # type: ignore[no-untyped-call]
     return torch.empty_like(tensors[0].expand(shape), **options)
 
 
-def _distributed(kind: Any, uniform: Tensor, given: dict[str, Any], chance: Any) -> Any:
+def _distributed(kind: Any, uniform: Tensor, arguments: dict[str, Any], chance: Any) -> Any:
     """Turn uniform values into those of an operator's distribution."""
     if kind in _BERNOULLI:
         return uniform < chance
     if kind in _NORMAL:
-        return given.get("mean", 0.0) + given.get("std", 1.0) * math.sqrt(2) * torch.erfinv(2 * uniform - 1)
+        return arguments.get("mean", 0.0) + arguments.get("std", 1.0) * math.sqrt(2) * torch.erfinv(2 * uniform - 1)
     if kind is aten.exponential_:
-        return -uniform.log() / given["lambd"]
-    lowest = given.get("from", 0.0)
-    return lowest + (given.get("to", 1.0) - lowest) * uniform
+        return -uniform.log() / arguments["lambd"]
+    lowest = arguments.get("from", 0.0)
+    return lowest + (arguments.get("to", 1.0) - lowest) * uniform
 
 
 class _UnfusedAttention(TorchFunctionMode):
@@ -187,22 +203,24 @@ class _UnfusedAttention(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func is nn.functional.scaled_dot_product_attention:
-            given = dict(zip(_SDPA_ARGUMENTS, args, strict=False)) | kwargs
-            if not given.get("dropout_p"):
+            arguments = dict(zip(_SDPA_ARGUMENTS, args, strict=False)) | kwargs
+            if not arguments.get("dropout_p"):
                 return func(*args, **kwargs)
-            is_masked = given.get("is_causal") or given.get("attn_mask") is not None
-            if is_masked and given["query"].ndim == 4 and len(given["query"]) == self._draws._rows:
-                return self._attended(given)
+            is_masked = arguments.get("is_causal") or arguments.get("attn_mask") is not None
+            if is_masked and arguments["query"].ndim == 4 and len(arguments["query"]) == self._draws._rows:
+                return self._attended(arguments)
         elif func is not nn.functional.multi_head_attention_forward:
             return func(*args, **kwargs)
         with sdpa_kernel(SDPBackend.MATH):
             return func(*args, **kwargs)
 
-    def _attended(self, given: dict[str, Any]) -> Tensor:
-        q_BNTH = given["query"]
+    def _attended(self, arguments: dict[str, Any]) -> Tensor:
+        q_BNTH = arguments["query"]
         first = first_own_head() or 0
         heads_N = torch.arange(first, first + q_BNTH.shape[1], device=q_BNTH.device)
         keys_BN = joined(self._draws.next_keys().tensor(q_BNTH.device)[:, None], heads_N)
-        scale = q_BNTH.shape[-1] ** -0.5 if given.get("scale") is None else given["scale"]
-        mask = given.get("attn_mask")
-        return attention_with_dropout(q_BNTH, given["key"], given["value"], mask, keys_BN, given["dropout_p"], scale)
+        scale = q_BNTH.shape[-1] ** -0.5 if arguments.get("scale") is None else arguments["scale"]
+        mask = arguments.get("attn_mask")
+        return attention_with_dropout(
+            q_BNTH, arguments["key"], arguments["value"], mask, keys_BN, arguments["dropout_p"], scale
+        )

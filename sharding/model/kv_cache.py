@@ -18,12 +18,12 @@ FIRST_CAPACITY = 64
 
 
 def capacity_for(tokens: int) -> int:
-    """Return for how many tokens room is made. It doubles, so a token is copied once on average."""
+    """Return the capacity of a cache for this many tokens. It doubles, so a token is copied once on average."""
     return max(FIRST_CAPACITY, 1 << (tokens - 1).bit_length())
 
 
 def growing_attention() -> AbstractContextManager[None]:
-    """Attend without cuDNN, which torch prefers on some cards. It builds a plan for each new length of a cache."""
+    """Return a context that disables cuDNN's attention, which would build a plan for each new length of a cache."""
     return sdpa_kernel([SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH])
 
 

@@ -1,5 +1,9 @@
 """Builds a user's codec, and makes layers of its `sender` and `receiver`; see `sharding.codec_ends`.
 
+A custom codec may have two trained modules, its *ends*: the sender transforms the activation before a boundary, and the
+receiver after it. The stages on the two sides hold them as ordinary layers, so they are trained and saved with the
+model.
+
 Legend: B batch, T tokens.
 """
 
@@ -33,7 +37,7 @@ def new_codec(name: str, source_hash: str, options: Mapping[str, Any], model: Mo
 
 
 class LearnedEnd(nn.Module):
-    """A codec's `sender` or `receiver`. One that it lacks changes nothing."""
+    """A codec's `sender` or `receiver`. If the codec lacks that side, this is the identity."""
 
     def __init__(self, codec: object, side: str) -> None:
         super().__init__()

@@ -1,4 +1,8 @@
-"""Gives a stage its memory and its values. Pretrained weights pass through a few rows at a time."""
+"""Gives a stage its memory and its values. Pretrained weights pass through a few rows at a time.
+
+`build_stage` makes a stage on the meta device, and then calls `fill_stage`. A *frozen* weight is one that LoRA does not
+train. It can become a `FrozenMatrix`, which is no parameter, and so may be quantized or stay on the host.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,23 @@ Freezable = SlicedLinear | VocabParallelEmbedding
 
 def layers_to_freeze(stage: nn.Module, model: ModelConfig, device: str) -> dict[str, Freezable]:
     """Return the layers whose weight becomes a `FrozenMatrix`, by the name of that weight."""
-    layers = {f"{name}.weight": one for name, one in stage.named_modules() if isinstance(one, Freezable)}
+    layers = {f"{name}.weight": layer for name, layer in stage.named_modules() if isinstance(layer, Freezable)}
     if model.frozen != "model":
         return layers
+    # `model.frozen=model` leaves frozen weights as parameters, apart from the embedding of a LoRA run on a GPU.
     leaves_device = bool(model.lora_rank) and device != "cpu"
-    return {name: one for name, one in layers.items() if leaves_device and isinstance(one, VocabParallelEmbedding)}
+    return {
+        name: layer for name, layer in layers.items() if leaves_device and isinstance(layer, VocabParallelEmbedding)
+    }
 
 
 def frozen_layers(stage: nn.Module) -> dict[str, Freezable]:
     """Return the layers of a loaded stage that have a `FrozenMatrix`, by the name of the weight that it replaces."""
-    return {f"{name}.weight": one for name, one in stage.named_modules() if isinstance(one, Freezable) and one.frozen}
+    return {
+        f"{name}.weight": layer
+        for name, layer in stage.named_modules()
+        if isinstance(layer, Freezable) and layer.frozen
+    }
 
 
 def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values, *, offloaded: bool = False) -> None:
@@ -42,10 +53,10 @@ def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values
 
     Args:
         stage: its buffers are left as they are.
-        model: with the type that is computed with.
-        device: that computes.
+        model: its `dtype` is the one that the device computes with.
+        device: the device that computes.
         values: `InitialValues` is read by rows; any other function is asked for whole parameters.
-        offloaded: the weights stay in the machine's memory, from where each pass fetches them.
+        offloaded: the weights stay in host memory, from where each pass fetches them.
     """
     home = "cpu" if offloaded else device
     for name, layer in layers_to_freeze(stage, model, device).items():
@@ -110,6 +121,7 @@ def _skip(name: str, values: Values) -> None:
 
 
 def _copy_rows(target: Tensor, source: TensorSource, held: ParameterSlice, *, rounded: bool) -> None:
+    """Copy this rank's slice of a stored tensor, a few rows at a time. With `rounded`, round it to bf16 first."""
     first = held.offsets[0]
     count = held.sizes[0]
     for rows, values in tensor_rows(source):

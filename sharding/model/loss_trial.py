@@ -1,5 +1,9 @@
 """Tries a custom loss before a run: it needs a gradient, and a result that is the same however a step is divided.
 
+A step is divided into microbatches, ranks and chunks, and any of them may be computed twice. So the trial calls the
+user's function on random logits, whole and in chunks, and compares. It also finds out whether the loss has a value for
+each token or for each row.
+
 Legend: N tokens, V vocabulary, W packed columns.
 """
 
@@ -33,7 +37,7 @@ MOST_NAMED_IDS = 256
 
 
 def with_tried_loss(train: TrainConfig, vocab_size: int) -> TrainConfig:
-    """Return the settings with what their custom loss is like. Raises PartError for one that a run cannot compute.
+    """Try the custom loss, and return the settings with `loss_hash` and `loss_of_rows`. Raises PartError if it fails.
 
     A loss that asks for columns is only hashed while the data have not told their types.
     """
@@ -61,6 +65,7 @@ def with_tried_loss(train: TrainConfig, vocab_size: int) -> TrainConfig:
 
 
 def _check(loss: CustomLoss, vocab_size: int) -> None:
+    """Raise PartError unless the loss has a gradient, is repeatable, and does not depend on the chunks."""
     name = f"The loss {loss.train.loss!r}"
     first = _Rows.drawn(loss, vocab_size or TRIED_VOCABULARY, ())
     with _NamedIds(vocab_size or LARGEST_VOCABULARY) as named:
@@ -95,6 +100,7 @@ class _Rows:
     @classmethod
     def drawn(cls, loss: CustomLoss, vocab_size: int, ids: Sequence[int]) -> _Rows:
         """Return the rows of `ROWS`, and one with these labels."""
+        # The seed is 0 without ids, and else differs for each group of them.
         random = np.random.default_rng(len(ids) and ids[0] + 1)
         labels_N = np.array([*random.integers(vocab_size, size=sum(ROWS)), *ids])
         lengths = (*ROWS, len(ids)) if ids else ROWS
@@ -118,11 +124,14 @@ class _Rows:
         if self.columns is not None:
             columns_BTW = np.zeros((*counts_BT.shape, self.columns.shape[1]), np.int32)
             columns_BTW[counts_BT] = self.columns
-        given = MicrobatchLoss(loss, labels_BT, columns_BTW, "cpu")
+        microbatch = MicrobatchLoss(loss, labels_BT, columns_BTW, "cpu")
         logits_NV = self.logits.detach().requires_grad_()
         try:
             with PassSums(labels_BT, 1).collecting(), torch.enable_grad():
-                totals = [given.of_logits(chunk, logits_NV[chunk.tokens] * 1) for chunk in given.chunks(chunk_tokens)]
+                totals = [
+                    microbatch.of_logits(chunk, logits_NV[chunk.tokens] * 1)
+                    for chunk in microbatch.chunks(chunk_tokens)
+                ]
                 total = torch.stack(totals).sum()
                 gradient = torch.autograd.grad(total, logits_NV, allow_unused=True)[0] if total.requires_grad else None
         except PartError:

@@ -77,11 +77,11 @@ class PassSums:
     """The named sums of one rank's rows of a training microbatch.
 
     Args:
-        labels_BT: those of these rows.
+        labels_BT: the labels of these rows.
         microbatches: the number of microbatches in the step, whose mean is trained on.
         share: the part of the microbatch's tokens that this rank computes.
         sum_over_ranks: replaces a tensor by its sum over the ranks that have the microbatch's tokens.
-        tokens: those of each row that this rank computes.
+        tokens: the range of each row that this rank computes.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class PassSums:
 
     @contextmanager
     def inside_block(self, weights_BT: Tensor, part: float = 1.0) -> Iterator[None]:
-        """Take a block's values for tokens with these weights meanwhile. `part` is their share of all tokens."""
+        """Accept a block's values for each token in this context, with these weights. `part` is their share of all."""
         self._weights_BT = weights_BT
         self._part = part
         try:
@@ -184,6 +184,7 @@ class PassSums:
         self._values.setdefault(name, []).append((scalar, self._tokens_of_loss or self.share * self._part))
 
     def _check_room(self, name: str, own: dict[str, Any]) -> None:
+        """Raise ValueError if a new name is in use for the other kind of metric, or exceeds the limit of names."""
         if name in own:
             return
         if name in self._losses or name in self._values:
@@ -205,8 +206,8 @@ class PassSums:
         if not losses:
             return y
         gradients = [torch.full_like(loss, self.share / self._microbatches) * weights for loss, weights in losses]
-        same: Tensor = _WithLosses.apply(y, gradients, *(loss for loss, _ in losses))
-        return same
+        output: Tensor = _WithLosses.apply(y, gradients, *(loss for loss, _ in losses))
+        return output
 
     def read(self) -> NamedSums:
         """Return the sums. It waits for the device, unless there are none."""

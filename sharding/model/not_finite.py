@@ -27,8 +27,8 @@ class NotFiniteTracer:
 
     Args:
         stage: has `embedding`, `layers` and `head`.
-        first_row: of the microbatch, among those that this rank computes.
-        has_custom_loss: otherwise the loss is a part of the head.
+        first_row: the first of the microbatch's rows that this rank computes.
+        has_custom_loss: whether the run has one. Otherwise the loss is a part of the head.
     """
 
     def __init__(self, stage: nn.Module, first_row: int, *, has_custom_loss: bool) -> None:
@@ -78,6 +78,7 @@ class NotFiniteTracer:
         self._test(origin, output[0] if isinstance(output, tuple | list) else output)
 
     def _test(self, origin: Origin, values: Tensor | None, *, has_rows: bool = True) -> None:
+        """Report `origin` if the values have a NaN or an infinity, with the rows that do."""
         if self._found is None or values is None or (is_finite := values.detach().isfinite()).all():
             return
         rows: list[int] = []
@@ -86,7 +87,7 @@ class NotFiniteTracer:
         self.report(origin, rows)
 
     def report(self, origin: Origin, rows: list[int]) -> None:
-        """Take a place with such a value, and those of this rank's rows that have it."""
+        """Report a place with a value that is not finite. `rows` count from this rank's first row."""
         if self._found is not None:
             self._found(replace(origin, rows=tuple(self._first_row + row for row in rows)))
 

@@ -1,4 +1,9 @@
-"""Builds a user's custom decoder block, `model.block`, so that it is the same in every process."""
+"""Builds a user's custom decoder block, `model.block`, so that it is the same in every process.
+
+Every process calls the user's constructor itself, with fixed seeds, and checks that it gives the run's parameters.
+`for_stage` then splits the block's *plain* layers (Tessera's `Attention` and `FeedForward`) for tensor parallelism, and
+wraps it in a `BlockRunner`.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from sharding.pretrained.names import is_adapter
 INDEX = "layer_index"
 """A block that has an argument of this name gets the number of its layer."""
 _seeding = threading.RLock()
-"""torch's generator belongs to the whole process."""
+"""Held while a thread seeds torch's generator, which belongs to the whole process."""
 
 
 def takes_index(model: ModelConfig) -> bool:
@@ -52,7 +57,7 @@ def new_block(model: ModelConfig, layer: int) -> nn.Module:
     if model.custom:
         fits = model.custom.kind(layer).shapes == parameter_shapes_of(block)
     else:
-        fits = model.block_sizes in ([], [one.numel() for one in block.parameters()])
+        fits = model.block_sizes in ([], [parameter.numel() for parameter in block.parameters()])
     if not fits:
         raise PartError(f"The block {model.block!r} has other parameters here than in its run.")
     return without_recording(block)
@@ -64,16 +69,18 @@ def parameter_shapes_of(block: nn.Module) -> dict[str, tuple[int, ...]]:
 
 
 def for_stage(block: nn.Module, model: ModelConfig, layer: int, group: TensorParallelGroup) -> nn.Module:
-    """Make a new block one rank's, which is called as the built-in block is. It gets LoRA's adapters, too."""
+    """Adapt a new block to one rank: split its plain layers, add LoRA's adapters, and give it a `BlockRunner`."""
     kind = model.custom.kind(layer) if model.custom else None
     split: set[nn.Module] = set()
-    for name in kind.plain if kind and group.size > 1 else ():
+    plain_names = kind.plain if kind and group.size > 1 else ()
+    for name in plain_names:
         plain = block.get_submodule(name)
         assert isinstance(plain, Attention | FeedForward)
         if plain.most_ranks >= group.size:
             plain.split_over(group)
             split.update(plain.modules())
-    for name in kind.matrices(adapted_matrices(model)) if kind else ():
+    adapted_names = kind.matrices(adapted_matrices(model)) if kind else ()
+    for name in adapted_names:
         linear = block.get_submodule(name)
         assert isinstance(linear, SlicedLinear)
         linear.add_adapter(model.lora_rank, model.lora_alpha)
@@ -124,7 +131,7 @@ def seeded_block(model: ModelConfig, layer: int, seed: int, values: Values) -> n
 
 @contextlib.contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Build modules on the CPU with this seed meanwhile, and leave the process's generator as it was."""
+    """Seed torch and build on the CPU inside this context, and leave the process's generator as it was."""
     with _seeding, torch.random.fork_rng(devices=[]), torch.device("cpu"):
         was_deterministic = torch.are_deterministic_algorithms_enabled()
         torch.default_generator.manual_seed(seed)

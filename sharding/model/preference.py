@@ -1,7 +1,7 @@
 """The loss of direct preference optimisation (DPO; Rafailov et al., arXiv 2305.18290).
 
-The score of an answer is the sum of the logarithms of its tokens' probabilities. A pair's lead is the score of its
-chosen answer less that of its rejected one. The loss needs only the lead that the reference model gives each pair.
+The score of an answer is the sum of the logarithms of its tokens' probabilities. A pair's *lead* (its log-ratio) is
+the score of its chosen answer minus that of its rejected one. Of the reference model, the loss needs only these leads.
 
 Legend: B sequences, P = B / 2 pairs.
 """

@@ -16,8 +16,8 @@ from sharding.config import ModelConfig
 from sharding.model.kernels import rotated
 
 YARN_TURNS = (32, 1)
-"""YaRN keeps the pairs that turn more often than the first within the original positions, and stretches those that turn
-less often than the second."""
+"""YaRN keeps the frequency of pairs that make more than 32 turns within the original positions, and stretches those
+that make less than 1."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +52,7 @@ class Scaling:
             turns = self.original_positions / (2 * math.pi / plain)
             return ((turns - self.low_freq_factor) / (self.high_freq_factor - self.low_freq_factor)).clamp(0, 1)
         if self.kind == "yarn":  # by its number (Peng et al., arXiv 2309.00071)
+            # Pair i makes original_positions / (2 pi theta^(i / pairs)) turns. This solves that for i.
             fast, slow = (
                 len(plain) * math.log(self.original_positions / (2 * math.pi * turns), theta) for turns in YARN_TURNS
             )

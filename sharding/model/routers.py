@@ -1,4 +1,4 @@
-"""What a stage knows about the routers of a mixture of experts: where they are, and that something balances them."""
+"""Finds the routers of a mixture of experts by their names, and declares the interface that balances their load."""
 
 from __future__ import annotations
 

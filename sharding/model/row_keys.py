@@ -27,7 +27,7 @@ _BITS = 2**32 - 1
 
 @dataclass(frozen=True)
 class RowKeys:
-    """Names the rows of a training pass."""
+    """Identifies the rows of a training pass and a place in the model, from which the rows' random keys follow."""
 
     place: str
     """The seed and the step, and then where in the model the numbers are drawn."""
@@ -49,7 +49,7 @@ class RowKeys:
         return replace(self, place=f"{self.place}/{place}")
 
     def of_row(self, row: int) -> RowKeys:
-        """Return those of one of the rows."""
+        """Return the keys of one of the rows."""
         return replace(self, rows=self.rows[row : row + 1])
 
     def of_step(self, device: torch.device) -> Tensor:
@@ -67,6 +67,7 @@ def joined(keys: Tensor, numbers: Tensor) -> Tensor:
 
 
 def _mixed(x: Tensor) -> Tensor:
+    """Hash 32-bit values by xorshifts and multiplications."""
     for _ in range(2):  # the factor is small enough for int64
         x = ((x ^ (x >> 16)) * 0x45D9F3B) & _BITS
     return x ^ (x >> 16)

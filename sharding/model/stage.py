@@ -91,6 +91,8 @@ class Stage(StageModule):
         if labels_BT is None or not self.boundaries:
             return context
         labels = torch.from_numpy(labels_BT.astype("int64")).to(device, non_blocking=accelerator(device).has_streams)
+        # A label is the next input's id, stored inverted if it does not count. Decode the labels, and shift them by
+        # one.
         return replace(context, ids=known_ids(labels.where(labels >= 0, ~labels & ID_BITS).roll(1, 1)))
 
     def last_before_boundary(self, layer: int) -> nn.Module:
@@ -102,6 +104,7 @@ class Stage(StageModule):
         return dict(cast(nn.ModuleDict, self.boundaries[str(layer)]).items()) if str(layer) in self.boundaries else {}
 
     def _through_ends(self, layer: int, x_BTD: Tensor, ids_BT: Tensor | None) -> Tensor:
+        """Apply the custom codec's modules that this stage holds of the boundary after a layer."""
         for end in self._ends(layer).values():
             x_BTD = end(x_BTD, ids_BT)
         return x_BTD
@@ -179,7 +182,7 @@ def build_stage(
     `values` returns a whole parameter from its name and shape; by default `InitialValues`. So a stage is bit for bit
     identical to the same layers of the whole model, and so are the slices of tensor parallel ranks. Device "meta" gives
     shapes without memory. Raises ValueError like `check_model`, `check_tensor_parallel` and `InitialValues`.
-    With `offloaded`, the weights stay in the machine's memory.
+    With `offloaded`, the weights stay in host memory.
     """
     check_model(model)
     check_tensor_parallel(model, group.size)
@@ -188,8 +191,9 @@ def build_stage(
     stage = empty_stage(model, spec, device, group, expert_ranks, context_ranks)
     if device == "meta":
         return stage
-    for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
-        stage.layers[str(layer)] = block_with_buffers(model, layer, group).to("cpu" if offloaded else device, dtype)
+    if model.block:  # custom blocks are built again for their buffers, which no checkpoint has, and tied weights
+        for layer in spec.layers:
+            stage.layers[str(layer)] = block_with_buffers(model, layer, group).to("cpu" if offloaded else device, dtype)
     if model.ends is not None:
         stage.boundaries = stage_ends(model, spec).to(device, dtype)
     fill_stage(stage, model, device, values or InitialValues(model, seed), offloaded=offloaded)

@@ -1,5 +1,8 @@
 """Gives the parameters of a user's module their usual values while its constructor runs, so that it can use them.
 
+The *usual* values are Llama's initial ones (`initial_values.py`). *Stand-ins* are cheap random values that only let a
+constructor run.
+
 The layers of `tessera.nn` make their weights without values, as does a constructor with `torch.empty`. A value depends
 on the parameter's name in the whole model, which exists only after the constructor. So a first call finds the names.
 """
@@ -28,8 +31,8 @@ def with_usual_values[M: nn.Module](build: Callable[[], M], values: Values, firs
     made: list[tuple[nn.Module, str, Tensor]] = []
     with on_new_parameters(lambda *parameter: made.append(parameter)), with_stand_ins():
         module = (first or build)()
-    modules = {id(one): name for name, one in module.named_modules()}
-    parameters = {id(one): name for name, one in module.named_parameters()}
+    modules = {id(submodule): name for name, submodule in module.named_modules()}
+    parameters = {id(parameter): name for name, parameter in module.named_parameters()}
     # A parameter that was replaced has the name of its place, and one of a discarded layer has a number.
     names = (
         parameters.get(id(parameter)) or f"{modules.get(id(owner), number)}.{attribute}".removeprefix(".")
@@ -62,6 +65,7 @@ def on_new_parameters(take: Callable[[nn.Module, str, Tensor], object]) -> Itera
 
 
 def _fill(owner: nn.Module, parameter: Tensor, values: Values, name: str) -> None:
+    """Replace a parameter's NaNs by `values`, unless it has no memory yet or torch initializes it itself."""
     is_drawn_later = type(owner).__module__.startswith("torch.") and hasattr(owner, "reset_parameters")
     if is_drawn_later or parameter.is_meta or nn.parameter.is_lazy(parameter):
         return
