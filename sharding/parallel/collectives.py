@@ -26,12 +26,13 @@ def sum_rows(values_RN: Tensor, rank: int, group: dist.ProcessGroup | None) -> N
         return
     ranks, length = values_RN.shape
     size = max(MIN_BUCKET, -(-length // FEWEST_BUCKETS))
-    room = torch.empty(min(length, size), dtype=values_RN.dtype)
+    buffer = torch.empty(min(length, size), dtype=values_RN.dtype)
+    # In each round, send one rank its row and receive this rank's row from another, in pieces that limit the buffer.
     for distance in range(1, ranks):
         receiver = (rank + distance) % ranks
         sender = (rank - distance) % ranks
         for sent, own in zip(torch.split(values_RN[receiver], size), torch.split(values_RN[rank], size), strict=True):
-            received = room[: len(own)]
+            received = buffer[: len(own)]
             received_counts = [len(own) if other == sender else 0 for other in range(ranks)]
             sent_counts = [len(own) if other == receiver else 0 for other in range(ranks)]
             dist.all_to_all_single(received, sent, received_counts, sent_counts, group=group)
@@ -39,7 +40,7 @@ def sum_rows(values_RN: Tensor, rank: int, group: dist.ProcessGroup | None) -> N
 
 
 def gather_rows(values_RN: Tensor, rank: int, group: dist.ProcessGroup | None) -> None:
-    """Replace each other rank's row by the one that it has."""
+    """Fill the other ranks' rows with the values that those ranks have in them."""
     if not values_RN.is_cpu:
         _by_either_name("all_gather_single", "all_gather_into_tensor")(values_RN.view(-1), values_RN[rank], group=group)
         return

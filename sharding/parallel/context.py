@@ -48,7 +48,7 @@ class TokenShare:
 
     @property
     def fraction(self) -> float:
-        """The part of a row that they are."""
+        """The fraction of a row that this rank's tokens are."""
         return len(self.own) / self.total
 
     def cut[Rows](self, x_BT: Rows) -> Rows:
@@ -59,12 +59,12 @@ class TokenShare:
         return own
 
     def scatter(self, x_BTD: Tensor) -> Tensor:
-        """Return this rank's tokens of what all ranks have. Each of them gets the whole gradient."""
+        """Return this rank's tokens of a tensor that all ranks have. Each rank gets the whole gradient."""
         x_BtD: Tensor = _Exchange.apply(self._own_copy, self._gathered, x_BTD)[0]
         return x_BtD
 
     def gather(self, x_BtD: Tensor) -> Tensor:
-        """Return the tokens of all ranks, for what follows on each of them in the same way."""
+        """Return the tokens of all ranks, for a computation that every rank then repeats identically."""
         x_BTD: Tensor = _Exchange.apply(self._gathered, self._own_copy, x_BtD)[0]
         return x_BTD
 
@@ -102,7 +102,10 @@ class TokenShare:
         return (received.view(x_BtD.dtype).view(self.total, len(x_BtD), -1).transpose(0, 1).contiguous(),)
 
     def _to_heads(self, xs_BNtH: Sequence[Tensor], heads: Heads) -> tuple[Tensor, ...]:
-        """Return [B, n, T, H] of each tensor. A message has the tokens first, so these are views of what arrives."""
+        """Exchange this rank's tokens of all heads for all tokens of its heads: return [B, n, T, H] of each tensor.
+
+        A message has the tokens first, so the results are views of what arrives.
+        """
         batch = len(xs_BNtH[0])
         sizes = [x.shape[3] for x in xs_BNtH]
         widths = _widths(heads, sizes)
@@ -117,7 +120,7 @@ class TokenShare:
         return _parts(received, self.total, batch, [held[rank] for held in heads], sizes)
 
     def _to_tokens(self, xs_BnTH: Sequence[Tensor], heads: Heads) -> tuple[Tensor, ...]:
-        """Return [B, N, t, H] of each tensor. What several ranks have for the same head is added."""
+        """Undo `_to_heads`: return [B, N, t, H] of each tensor. What several ranks have for the same head is added."""
         batch = len(xs_BnTH[0])
         sizes = [x.shape[3] for x in xs_BnTH]
         widths = _widths(heads, sizes)
@@ -147,9 +150,10 @@ def attend_to_heads(
     """Call `attend` for some query heads, given the key/value heads that they read."""
     if not heads:  # the backward pass still has to reach the exchange, in which the other ranks wait
         return q_BnTH.sum(3, keepdim=True) + k_BkTH.sum(3, keepdim=True) + v_BkTH
-    read = [kv_head_of[head] - kv_head_of[heads[0]] for head in heads]
-    if len({read.count(kv_head) for kv_head in set(read)}) > 1:
-        k_BkTH, v_BkTH = (torch.stack([x[:, kv_head] for kv_head in read], 1) for x in (k_BkTH, v_BkTH))
+    kv_heads = [kv_head_of[head] - kv_head_of[heads[0]] for head in heads]
+    # `attend` needs equally many query heads for each key/value head. Otherwise each query head gets its own copy.
+    if len({kv_heads.count(kv_head) for kv_head in set(kv_heads)}) > 1:
+        k_BkTH, v_BkTH = (torch.stack([x[:, kv_head] for kv_head in kv_heads], 1) for x in (k_BkTH, v_BkTH))
     return attend(q_BnTH, k_BkTH, v_BkTH, heads)
 
 

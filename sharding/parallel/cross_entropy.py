@@ -1,5 +1,8 @@
 """Cross-entropy of logits that are split over the ranks of tensor parallelism.
 
+Each rank has the logits of a range of token ids. For each token, the ranks agree on the largest logit, and then add up
+their sums of exponentials and the label's logit, which only one of them has.
+
 Legend: B batch, T tokens, n some tokens, V vocabulary.
 """
 

@@ -1,4 +1,6 @@
-"""The three products of linear layers in FP8, by torchao's tensorwise recipe (Micikevicius et al., arXiv 2209.05433).
+"""Computes the matmuls of linear layers in FP8, by torchao's tensorwise recipe (Micikevicius et al., arXiv 2209.05433).
+
+A layer has three: for its output, its input's gradient and its weight's gradient. A *factor* is one of their operands.
 
 Each factor is scaled so that its largest value is the largest of its type: e4m3 for inputs and weights, e5m2 for
 gradients. A rank scales what it holds, so ranks exchange nothing more. Parameters and results stay in bf16.
@@ -34,7 +36,7 @@ a whole forward pass, and kept weights only their casts."""
 
 
 class Factor(NamedTuple):
-    """A matrix in FP8. The GPU's kernel sums only along rows, and each factor is summed along both of its sides."""
+    """A matrix in FP8, in both layouts: the GPU's kernel sums only along rows, and two matmuls need different axes."""
 
     values: Tensor
     transposed: Tensor
@@ -46,7 +48,7 @@ Cast = Callable[[Tensor, torch.dtype], tuple[Tensor, Tensor, Tensor]]
 
 
 class Fp8Layer(Protocol):
-    """What the products need of a linear layer; see `RecordingLinear`."""
+    """What the matmuls need of a linear layer; see `RecordingLinear`."""
 
     in_features: int
     out_features: int
@@ -94,7 +96,7 @@ def cast_to_fp8(x_RC: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tenso
 
 
 class Fp8Products:
-    """Computes the products of these linear layers from now on."""
+    """Takes over the matmuls of these linear layers, and caches the casts that several of them can share."""
 
     def __init__(self, layers: Sequence[Fp8Layer]) -> None:
         for layer in layers:
@@ -128,7 +130,10 @@ class Fp8Products:
         return _unpadded(y_RO, x.numel() // x.shape[-1], outputs).view(*x.shape[:-1], outputs)
 
     def of_weight(self, layer: Fp8Layer, weight_OI: Tensor, like: Tensor) -> Factor:
-        """Return a layer's weight on the device of `like`. A frozen matrix takes the place of `weight_OI`."""
+        """Cast a layer's weight to FP8, or return the cached cast. A frozen matrix takes the place of `weight_OI`.
+
+        The result is on the device of `like`.
+        """
         keeps = self._keeps_weights and not torch.compiler.is_compiling()
         if keeps and layer in self._weights:
             return self._weights[layer]
@@ -140,10 +145,11 @@ class Fp8Products:
         return factor
 
     def of_gradient(self, g_RO: Tensor) -> Factor:
-        """Return the gradient of a layer's output."""
+        """Cast the gradient of a layer's output to FP8."""
         return self._factor(g_RO, self._types.gradient)
 
     def _of_input(self, x: Tensor) -> Factor:
+        """Cast a layer's input to FP8, or reuse the last cast if it was of the same, unchanged tensor."""
         if torch.compiler.is_compiling():  # the compiler finds equal casts by itself
             return self._factor(x, self._types.input)
         if self._last_input is not None:
@@ -167,9 +173,10 @@ class Fp8Products:
 
 
 class _Gradients(torch.autograd.Function):
-    """The backward pass of a product. Its result has only the padded shape, and `_Values` supplies the values.
+    """Saves a matmul's inputs and has its backward pass. It returns only the padded shape; `_Values` adds the values.
 
-    A recomputation ends with the last saved tensor, so it skips a block's last product.
+    Activation checkpointing stops recomputing at the last saved tensor. Saving first lets it skip a block's last
+    matmul.
     """
 
     @staticmethod
@@ -206,6 +213,8 @@ class _Gradients(torch.autograd.Function):
 
 
 class _Values(torch.autograd.Function):
+    """Computes the forward matmul, and passes its gradient on to `_Gradients`."""
+
     @staticmethod
     def forward(ctx: Any, shaped_RO: Tensor, x_RI: Tensor, x_unit: Tensor, weight_OI: Tensor, unit: Tensor) -> Tensor:
         return _product(x_RI, x_unit, weight_OI, unit, shaped_RO.dtype, is_forward=True)

@@ -1,4 +1,7 @@
-"""Frozen matrices in 16, 8, 6 or 4 bits, which are widened a few rows at a time for each product.
+"""Frozen matrices in 16, 8, 6 or 4 bits: the pretrained weights that LoRA does not train.
+
+A quantized matrix is stored as *blocks* of codes with a scale each. For a matmul it is *widened* (dequantized) one
+*tile* of rows at a time, so that it need not exist whole in the compute dtype. W' is the transpose of W.
 
 They are no parameters of torch, so DeepSpeed neither moves, converts nor splits them, and a backward pass keeps nothing
 for them.
@@ -27,7 +30,7 @@ from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 from sharding.pretrained.value_types import BLOCK, BYTE_VALUES, LEVELS, QUANTIZED, Items, code_kind
 
 DECODED_ROWS = 512
-"""Up to this many rows, bitsandbytes decides by the card and the shape whether its fused 4-bit product is faster."""
+"""Up to this many rows, bitsandbytes decides by the GPU and the shape whether its fused 4-bit product is faster."""
 ALWAYS_FUSED_ROWS = 4
 """With more rows it may widen all that it is given instead, so it gets one tile at a time."""
 
@@ -36,7 +39,7 @@ ALWAYS_FUSED_ROWS = 4
 def bitsandbytes_operators() -> Any:
     """Import bitsandbytes, and return its operators. Raises PretrainedError if it is not installed.
 
-    On some processors its import downloads a kernel through the package `kernels`, so that is hidden meanwhile.
+    On some CPUs its import downloads a kernel through the package `kernels`, so that is hidden meanwhile.
     On a Mac's GPU it tries that once, at the first operation. So that try is made here, too.
     """
     if not has_bitsandbytes():
@@ -67,7 +70,7 @@ class FrozenMatrix(ABC):
 
     def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
         """Return this matrix and others of its shape as [G, O, I], with the type and device of another tensor."""
-        return torch.stack([one.rows(slice(0, self.shape[0]), like) for one in (self, *others)])
+        return torch.stack([matrix.rows(slice(0, self.shape[0]), like) for matrix in (self, *others)])
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return x W', with a backward pass for x."""
@@ -127,7 +130,7 @@ class DenseMatrix(FrozenMatrix):
 
     def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
         """Return this matrix and others of its shape as [G, O, I], with the type and device of another tensor."""
-        alike = [one._values for one in others if isinstance(one, DenseMatrix)]
+        alike = [matrix._values for matrix in others if isinstance(matrix, DenseMatrix)]
         if len(alike) < len(others):
             return super().stacked(others, like)
         return torch.stack([self._values, *alike]).to(like.device).to(like.dtype)
@@ -146,9 +149,9 @@ class QuantizedMatrix(FrozenMatrix):
 
     Args:
         dtype: a key of QUANTIZED.
-        pieces: of the whole matrix, as `TensorSource.pieces` yields them.
+        pieces: the blocks of the whole matrix, as `TensorSource.pieces` yields them.
         held: this rank's slice.
-        device: that holds the blocks.
+        device: the device that holds the blocks.
     """
 
     def __init__(self, dtype: str, pieces: Iterable[tuple[range, Items]], held: ParameterSlice, device: str) -> None:
@@ -164,34 +167,37 @@ class QuantizedMatrix(FrozenMatrix):
         self._skipped_columns = column if kept is None else column % BLOCK
         first, self._skipped_values = divmod(row * self._width, BLOCK)
         count = math.ceil((self._skipped_values + rows * self._width) / BLOCK)
-        none = np.empty(0, QUANTIZED[dtype])
-        kinds = {name: torch.from_numpy(none[name].copy()) for name in none.dtype.names or ()}
-        self._parts = [torch.empty(count, *one.shape[1:], dtype=one.dtype, device=device) for one in kinds.values()]
+        no_blocks = np.empty(0, QUANTIZED[dtype])
+        fields = {name: torch.from_numpy(no_blocks[name].copy()) for name in no_blocks.dtype.names or ()}
+        self._parts = [
+            torch.empty(count, *tensor.shape[1:], dtype=tensor.dtype, device=device) for tensor in fields.values()
+        ]
         """The codes, the scales, and any zero points or offsets."""
         self._codes, self._scales = self._parts[:2]
-        self.nbytes = sum(one.nbytes for one in self._parts)
+        self.nbytes = sum(tensor.nbytes for tensor in self._parts)
         for place, blocks in _kept_blocks(pieces, kept, range(first, first + count)):
-            for name, part in zip(kinds, self._parts, strict=True):
+            for name, part in zip(fields, self._parts, strict=True):
                 part[place].copy_(torch.from_numpy(blocks[name].copy()))
 
     def rows(self, rows: slice, like: Tensor) -> Tensor:
         """Return some rows, with the type and device of another tensor."""
         start, stop = (self._skipped_values + row * self._width for row in (rows.start, rows.stop))
         blocks = slice(start // BLOCK, -(-stop // BLOCK))
-        values = self._widened([one[blocks] for one in self._parts], like)
+        values = self._widened([part[blocks] for part in self._parts], like)
         whole_rows = values.view(-1).narrow(0, start % BLOCK, stop - start).view(-1, self._width)
         return whole_rows.narrow(1, self._skipped_columns, self.shape[1])
 
     def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
         """Return this matrix and others of its shape as [G, O, I]. One call widens all of them."""
-        alike = [one for one in others if isinstance(one, QuantizedMatrix) and one._kind == self._kind]
+        alike = [matrix for matrix in others if isinstance(matrix, QuantizedMatrix) and matrix._kind == self._kind]
         if len(alike) < len(others) or len(self._scales) * BLOCK != math.prod(self.shape):
             return super().stacked(others, like)
-        parts = zip(*(one._parts for one in (self, *alike)), strict=True)
-        return self._widened([torch.cat(one) for one in parts], like).view(-1, *self.shape)
+        parts = zip(*(matrix._parts for matrix in (self, *alike)), strict=True)
+        return self._widened([torch.cat(part) for part in parts], like).view(-1, *self.shape)
 
     def _widened(self, parts: Sequence[Tensor], like: Tensor) -> Tensor:
-        codes, scales, *zeros = (one.to(like.device) for one in parts)
+        """Dequantize some blocks to the dtype and device of `like`."""
+        codes, scales, *zeros = (part.to(like.device) for part in parts)
         if self._operators is not None:
             shape = (len(scales), BLOCK)
             values: Tensor = self._operators.dequantize_4bit.default(
@@ -201,6 +207,7 @@ class QuantizedMatrix(FrozenMatrix):
         if self._kind == "int6":
             return _widened_int6(codes, scales, zeros[0], like)
         if not scales.is_floating_point():
+            # An integer scale is an exponent: shifted into fp32's exponent bits, it is that power of two.
             scales = (scales.int() << 23).view(torch.float32)
         scales = scales.view(-1, 1)
         levels = _levels(code_kind(self._kind.upper()), codes, like).view(len(scales), -1)
@@ -219,7 +226,8 @@ class QuantizedMatrix(FrozenMatrix):
         outputs, inputs = self.shape
         x = x.contiguous()
         parts: list[Tensor] = []
-        for tile in self._tiles(x) if x.numel() > ALWAYS_FUSED_ROWS * inputs else [slice(0, outputs)]:
+        tiles = self._tiles(x) if x.numel() > ALWAYS_FUSED_ROWS * inputs else [slice(0, outputs)]
+        for tile in tiles:
             blocks = slice(tile.start * inputs // BLOCK, tile.stop * inputs // BLOCK)
             weight = self._codes[blocks].view(-1, 1), (tile.stop - tile.start, inputs), self._scales[blocks]
             parts.append(self._operators.gemm_4bit.default(x, *weight, BLOCK, self._kind))
@@ -227,7 +235,11 @@ class QuantizedMatrix(FrozenMatrix):
 
 
 def _widened_int6(codes: Tensor, scales: Tensor, offsets: Tensor, like: Tensor) -> Tensor:
-    """The levels stay in the upper six bits of a byte, and the scales make up for that."""
+    """Dequantize blocks of 64 six-bit codes in 48 bytes.
+
+    The upper six bits of each byte are one code. The lower two bits of three bytes make up one of the last 16. All
+    codes stay in the upper six bits, so the scales are divided by 4.
+    """
     low = codes & 3
     rest = torch.add(low[:, 32:], torch.add(low[:, 16:32], low[:, :16], alpha=4), alpha=4) << 2
     quarters = scales.view(torch.bfloat16).view(-1, 1).float().div_(4)

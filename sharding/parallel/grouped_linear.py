@@ -1,8 +1,8 @@
-"""The linear layers of a mixture's experts, which are trained as one grouped product.
+"""The linear layers of a mixture's experts, which are computed together as one grouped matmul.
 
 Each expert keeps its own parameter, so checkpoints, optimizers and quantisation see ordinary matrices. The passes see
 one operation, torch's `grouped_mm`. It has one kernel for bf16 on GPUs such as the H100, whose host then never waits to
-learn each expert's rows, and is a loop in C++ on others. Where it does not apply, each expert's product is written
+learn each expert's rows, and is a loop in C++ on others. Where it does not apply, each expert's result is written
 straight into its rows of the result.
 
 Legend: R rows, E experts, I inputs, O outputs.
@@ -23,7 +23,7 @@ from sharding.accelerators import accelerator
 ALIGNMENT = 16
 """`grouped_mm` needs each row of its operands to begin at a multiple of this many bytes."""
 MAX_GROUPS = 1023
-"""Its kernel prepares all groups in one block of threads."""
+"""The most experts for its kernel, which prepares all groups in one block of threads."""
 
 
 class SortedRows:
@@ -83,9 +83,10 @@ class GroupedLinear(nn.ModuleList):
 
 
 class _Gradients(torch.autograd.Function):
-    """The backward pass of a grouped product. Its result has only the shape, and `_Values` supplies the values.
+    """Saves a grouped matmul's input and has its backward pass. It returns only the shape; `_Values` adds the values.
 
-    A recomputation ends with the last saved tensor, so it skips a block's last product.
+    Activation checkpointing stops recomputing at the last saved tensor. Saving first lets it skip a block's last
+    matmul.
     """
 
     @staticmethod
@@ -99,7 +100,8 @@ class _Gradients(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         x_RI = ctx.saved_tensors[0].detach()
         g_RO = gradients[0].contiguous()
-        module, rows = ctx.module, ctx.rows
+        module = ctx.module
+        rows = ctx.rows
         of_weights: Sequence[Tensor | None] = [None]
         if module.record is not None:
             module.record(x_RI, g_RO, rows)
@@ -110,6 +112,8 @@ class _Gradients(torch.autograd.Function):
 
 
 class _Values(torch.autograd.Function):
+    """Computes the forward matmul, and passes its gradient on to `_Gradients`."""
+
     @staticmethod
     def forward(ctx: Any, shaped: Tensor, x_RI: Tensor, weights: Sequence[Tensor], rows: SortedRows) -> Tensor:
         return _product(x_RI.contiguous(), weights, rows, is_forward=True)
@@ -157,6 +161,7 @@ def _has_kernel(x: Tensor, outputs: int, rows: SortedRows) -> bool:
 
 
 def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forward: bool) -> Tensor:
+    """Multiply each row by its expert's weight, which is transposed in the forward pass."""
     outputs = weights[0].shape[0 if is_forward else 1]
     weights_EOI = None
     if _has_kernel(x, outputs, rows):

@@ -26,7 +26,7 @@ class AdapterMatrix(SlicedWeight, nn.Linear):
 
 
 class SlicedLinear(SlicedWeight, RecordingLinear):
-    """A linear layer with a box of the weight, to which LoRA can add a product of low rank."""
+    """A linear layer with a rectangular slice of the weight, to which LoRA can add an adapter."""
 
     def __init__(self, held: ParameterSlice, *, bias: bool = False) -> None:
         super().__init__(held.sizes[1], held.sizes[0], bias=bias)
@@ -51,15 +51,15 @@ class SlicedLinear(SlicedWeight, RecordingLinear):
         """Return this rank's outputs, from this rank's inputs."""
         if not self.lora_scale:
             return super().forward(x)
-        # The adapter comes first: a recomputation ends with the last saved tensor, and may then skip the large product.
+        # The adapter comes first: a recomputation ends with the last saved tensor, and may then skip the large matmul.
         added: Tensor = self.lora_B(self.lora_A(x) * self.lora_scale)
         return super().forward(x) + added
 
 
 @contextmanager
 def without_adapters(module: nn.Module) -> Iterator[None]:
-    """Let a module compute as the pretrained model does while the block lasts."""
-    scales = {one: one.lora_scale for one in module.modules() if isinstance(one, SlicedLinear)}
+    """Switch off LoRA's adapters inside this context, so that the module computes as the pretrained model does."""
+    scales = {layer: layer.lora_scale for layer in module.modules() if isinstance(layer, SlicedLinear)}
     try:
         for layer in scales:
             layer.lora_scale = 0.0
@@ -116,7 +116,7 @@ class VocabParallelEmbedding(SlicedWeight, nn.Embedding):
     """
 
     frozen: FrozenMatrix | None = None
-    """A frozen table in the machine's memory may take the place of the weight, which is empty then."""
+    """A frozen table in host memory may take the place of the weight, which is empty then."""
 
     def __init__(self, vocab_size: int, hidden_size: int, group: TensorParallelGroup, pad_token_id: int = -1) -> None:
         tokens = group.share(vocab_size)

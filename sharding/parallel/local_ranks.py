@@ -29,7 +29,7 @@ from sharding.local_config import LocalConfig, RankPlace
 from sharding.parallel.group import ALONE, RankGroup, TensorParallelGroup
 
 NEARLY_AS_FAST = 0.8
-"""Share of the fastest device's speed from which on another one gets as much work."""
+"""If every device has at least this share of the fastest one's speed, all get equal work."""
 
 
 @dataclass(frozen=True)

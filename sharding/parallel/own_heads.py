@@ -11,7 +11,7 @@ _own_heads: ContextVar[range | None] = ContextVar("own_heads", default=None)
 
 @contextmanager
 def own_heads(heads: range) -> Iterator[None]:
-    """Give attention the masks of these heads while the block lasts. An inner range counts within the outer one."""
+    """Declare that attention computes these heads inside this context. A nested range counts within the outer one."""
     outer = _own_heads.get()
     with _own_heads.set(heads if outer is None else outer[heads.start : heads.stop]):
         yield

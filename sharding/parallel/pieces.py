@@ -1,5 +1,8 @@
 """Which elements of each whole parameter every local rank has.
 
+A *layout* lists the piece of every rank for each parameter. `sharding.engine.redistribution` intersects the pieces of
+two layouts to find what has to travel.
+
 The flat gradient, ZeRO's master weights and an optimizer that needs whole matrices each divide a stage in their own
 way. In all of them, a rank has one *piece* of a parameter: a range of the flattened slice of tensor parallelism.
 """
@@ -65,6 +68,7 @@ class Piece:
         return replace(self, start=start, stop=stop) if start < stop else Piece()
 
     def _elements_before(self, place: int) -> int:
+        """Return how many elements of this piece's columns lie before a place in the flattened parameter."""
         if not self.columns:
             return place
         row, column = divmod(max(0, place - self.first), self.width)
@@ -77,9 +81,9 @@ class Piece:
         views = []
         element = common.start
         while element < common.stop:  # the rest of a row, whole rows, and the beginning of a row
-            left = common.stop - element
-            columns = min(left, common.columns - element % common.columns)
-            rows = left // columns if columns == common.columns else 1
+            remaining = common.stop - element
+            columns = min(remaining, common.columns - element % common.columns)
+            rows = remaining // columns if columns == common.columns else 1
             views.append(values[common.place(element) - self.start :].as_strided((rows, columns), (common.width, 1)))
             element += rows * columns
         return views
@@ -90,20 +94,20 @@ Layout = Mapping[str, Sequence[Piece]]
 
 
 def distinct(pieces: Sequence[Piece]) -> list[Piece]:
-    """Return what is left of each rank's piece if every element counts only once."""
-    left = list(pieces)
+    """Trim overlapping pieces, so that every element belongs to only one rank."""
+    trimmed = list(pieces)
     reached: dict[tuple[int, int], int] = {}
     for rank in sorted(range(len(pieces)), key=lambda rank: pieces[rank].start):
         piece = pieces[rank]
         columns = (piece.first, piece.columns)
         start = max(piece.start, reached.get(columns, 0))
-        left[rank] = replace(piece, start=start) if start < piece.stop else Piece()
+        trimmed[rank] = replace(piece, start=start) if start < piece.stop else Piece()
         reached[columns] = max(start, piece.stop)
-    return left
+    return trimmed
 
 
 def gather_layout(own: Mapping[str, Piece], world_size: int, device: torch.device | str) -> dict[str, list[Piece]]:
-    """Return the layout of which each rank knows its own pieces. A collective call of all local ranks."""
+    """Gather every rank's own pieces into a layout. A collective call of all local ranks."""
     numbers = torch.tensor([[astuple(piece) for piece in own.values()]] * world_size, dtype=torch.int64, device=device)
     gather_rows(numbers.view(world_size, -1), dist.get_rank(), None)
     by_name = zip(*numbers.tolist(), strict=True)

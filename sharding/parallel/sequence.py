@@ -30,7 +30,7 @@ def own_tokens(x_BTD: Tensor, group: TensorParallelGroup) -> Tensor:
 
 
 def all_tokens(x_BtD: Tensor, group: TensorParallelGroup, tokens: int) -> Tensor:
-    """Return the first `tokens` tokens of all ranks, for what follows on every rank in the same way."""
+    """Gather all ranks' tokens and keep the first `tokens`, for a computation that every rank repeats identically."""
     return _exchange(x_BtD, group, _gather, _own)[:, :tokens] if group.splits_tokens else x_BtD
 
 

@@ -1,4 +1,8 @@
-"""Which part of a whole parameter a rank holds."""
+"""Which part of a whole parameter a rank holds.
+
+Under tensor or expert parallelism, a module's parameter is a rectangular *slice* of the model's. The slices tell the
+engine how to load a rank's part, and how to put gradients and states together again.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from sharding.parallel.token_rows import TokenRows
 
 @dataclass(frozen=True)
 class ParameterSlice:
-    """A box of a whole tensor."""
+    """A rectangular slice of a whole tensor."""
 
     shape: tuple[int, ...]
     """Shape of the whole tensor."""
@@ -51,7 +55,7 @@ class SlicedWeight:
     token_rows: nn.Parameter
 
     def train_rows(self, tokens: Sequence[int]) -> None:
-        """Add a parameter with changes of these rows of the weight. Only the embedding and the head use it."""
+        """Add a parameter that holds trained changes to the rows of these tokens. Only embedding and head use it."""
         if tokens:
             first = self.weight_slice.offsets[0]
             (rows, width) = self.weight_slice.sizes
@@ -67,7 +71,7 @@ class SlicedWeight:
     def reset_parameters(self) -> None:
         """Leave the weight as it is: `build_stage` gives it its values.
 
-        torch would draw random ones, for which it imports its compiler: 1.2 s of processor time in each process.
+        torch would draw random ones, for which it imports its compiler: 1.2 s of CPU time in each process.
         """
 
 

@@ -65,6 +65,7 @@ class SortedChoices:
     def among(cls, chosen_NK: Tensor, counts_NK: Tensor, rows: int | None = None) -> SortedChoices:
         """Sort the choices for which `counts_NK` is true. Unless `rows` is their number, this waits for the device."""
         rows = int(counts_NK.sum()) if rows is None else rows
+        # Choices that do not count get the largest key, so they sort to the end and are cut off.
         last = torch.iinfo(torch.int32).max
         chosen, order = chosen_NK.int().where(counts_NK, last).flatten().sort(stable=True)
         order_R = order[:rows]
@@ -171,8 +172,8 @@ class _Route:
         """Return the rows that arrive of each tensor."""
         arrived = tuple(tensor.new_empty(sum(self.received), tensor.shape[1]) for tensor in tensors)
         calls: list[Any] = [
-            dist.all_to_all_single(room, tensor.contiguous(), self.received, self.sent, self.processes, async_op=True)
-            for room, tensor in zip(arrived, tensors, strict=True)
+            dist.all_to_all_single(target, tensor.contiguous(), self.received, self.sent, self.processes, async_op=True)
+            for target, tensor in zip(arrived, tensors, strict=True)
         ]
         for call in calls:
             call.wait()

@@ -15,7 +15,7 @@ from torch import Tensor
 
 
 class TokenRows:
-    """Knows where the trained `tokens` are among the ids that this rank has `held`."""
+    """Applies the changes of those trained `tokens` that are among this rank's ids, `held`."""
 
     def __init__(self, tokens: Sequence[int], held: range) -> None:
         self._own = [(number, token - held.start) for number, token in enumerate(tokens) if token in held]

@@ -1,6 +1,6 @@
 """Linear layers whose weight gradients are computed apart from the backward pass.
 
-The backward pass of a linear layer has two products: the gradient of its input, which the layers before it wait for,
+The backward pass of a linear layer has two matmuls: the gradient of its input, which the layers before it wait for,
 and that of its weight, which is needed at the end of the step. These layers compute only the first, and record what the
 second needs. So the gradient of a stage's input can leave before the weight gradients are computed (Qi et al., arXiv
 2401.10241), and weight gradients exist one at a time.
@@ -32,11 +32,11 @@ Record = Callable[[Tensor, Tensor], None]
 
 
 def shared_input(x: Tensor) -> Tensor:
-    """Return x for several linear layers to read. Those that record sum its gradient inside their products' kernels."""
+    """Wrap an input that several linear layers read, so that their matmuls add its gradient into one buffer."""
     if torch.compiler.is_compiling() or not (x.requires_grad and torch.is_grad_enabled()):
         return x
-    same: Tensor = _SharedInput.apply(x)
-    return same
+    shared: Tensor = _SharedInput.apply(x)
+    return shared
 
 
 class _GradientSum:
@@ -100,9 +100,9 @@ class _InputGradient(torch.autograd.Function):
 
 
 class _LateProduct(torch.autograd.Function):
-    """Computes a product after `_InputGradient` has saved its factors, which torch does only when a function returns.
+    """Computes a matmul after `_InputGradient` has saved its inputs, which torch does only when a function returns.
 
-    A recomputation ends with the last saved tensor. So it skips a block's last product, whose result nobody needs.
+    A recomputation ends with the last saved tensor. So it skips a block's last matmul, whose result nobody needs.
     """
 
     @staticmethod
@@ -180,7 +180,7 @@ class WeightGradients:
     ) -> None:
         parts = [] if compiled else list(module.named_modules())
         self._layers = {
-            f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear) and one.may_record
+            f"{name}.weight": part for name, part in parts if isinstance(part, RecordingLinear) and part.may_record
         }
         self._add = add
         self._add_product = add_product
@@ -203,7 +203,7 @@ class WeightGradients:
 
     @contextmanager
     def recording(self, key: Key | None) -> Iterator[None]:
-        """Keep the records of the backward pass that runs meanwhile, but for the key None."""
+        """Record the backward pass in this context under `key`. With None, no weight gradient is computed or kept."""
         self._key = key
         try:
             yield
@@ -238,7 +238,10 @@ class WeightGradients:
             self._add_product(name, gradient.flatten(0, -2).T, x.flatten(0, -2))
 
     def _compute_group(self, names: Sequence[str], x: Tensor, gradient: Tensor, rows: SortedRows) -> None:
-        """Data parallel ranks add each gradient together, so an expert without rows gets one, too."""
+        """Add the gradient of each expert's weight.
+
+        Data parallel ranks add each gradient together, so an expert without rows gets one, too.
+        """
         if self._add_stacked(names, partial(add_weight_gradients, x, gradient, rows)):
             return
         for name, of_weight in zip(names, weight_gradients(x, gradient, rows), strict=True):
@@ -246,8 +249,9 @@ class WeightGradients:
 
     def finish(self, key: Key | None = None) -> None:
         """Compute the gradients of one microbatch, or of all, in the order of the backward passes."""
-        for one in list(self._records) if key is None else [key]:
-            records = self._records.pop(one, [])
+        keys = list(self._records) if key is None else [key]
+        for microbatch in keys:
+            records = self._records.pop(microbatch, [])
             while records:
                 records.pop(0)()
 

@@ -49,7 +49,7 @@ def check_conflicts(given: Mapping[str, Any], key: str) -> None:
 
     Args:
         given: what the user wants to add to DeepSpeed's config.
-        key: of the setting that has it, `local.deepspeed`.
+        key: the name of the setting that has it, `local.deepspeed`.
     """
     conflicts = [name for name in _paths(_without_auto(given)) if name in OWN_SETTINGS]
     if conflicts:
@@ -60,16 +60,16 @@ def check_conflicts(given: Mapping[str, Any], key: str) -> None:
 
 def _without_auto(given: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return the settings that have a value of their own. `auto` leaves a setting to Tessera."""
-    found = {}
+    settings = {}
     for name, value in given.items():
         if isinstance(value, Mapping) and value:
             # The details of a section such as fp16 follow its switch.
-            is_left = f"{prefix}{name}" in OWN_SETTINGS and AUTO in (value.get("enabled"), value.get("type"))
-            if not is_left and (section := _without_auto(value, f"{prefix}{name}.")):
-                found[name] = section
+            is_auto = f"{prefix}{name}" in OWN_SETTINGS and AUTO in (value.get("enabled"), value.get("type"))
+            if not is_auto and (section := _without_auto(value, f"{prefix}{name}.")):
+                settings[name] = section
         elif value != AUTO:
-            found[name] = value
-    return found
+            settings[name] = value
+    return settings
 
 
 def _paths(given: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -85,7 +85,7 @@ def deepspeed_config(local: LocalConfig, dtype: str) -> dict[str, Any]:
 
     Args:
         local: the devices of the participant.
-        dtype: that the shard computes with, fp32 or bf16.
+        dtype: the dtype that the shard computes with, fp32 or bf16.
     """
     zero: dict[str, Any] = {"stage": local.zero_stage_with(dtype), "reduce_bucket_size": BUCKET_SIZE}
     if local.zero_stage == 3:
@@ -112,7 +112,7 @@ def deepspeed_config(local: LocalConfig, dtype: str) -> dict[str, Any]:
 
 
 def _merged(ours: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, Any]:
-    """Return both, section by section. Where both have a value, the added one counts."""
+    """Merge two configs section by section. Where both have a value, the added one wins."""
     both = {**ours, **added}
     for name in ours.keys() & added.keys():
         if isinstance(ours[name], Mapping) and isinstance(added[name], Mapping):
@@ -121,7 +121,7 @@ def _merged(ours: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, Any]
 
 
 class _Watched(dict[str, Any]):
-    """A config that remembers which settings DeepSpeed looks for. It ignores those that it does not know."""
+    """A config that records which settings DeepSpeed reads, since DeepSpeed silently ignores unknown ones."""
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         super().__init__(config)
@@ -145,7 +145,7 @@ def check_values(local: LocalConfig, key: str) -> None:
 
     Args:
         local: the devices of a participant.
-        key: of the setting that has the user's part of the config, `local.deepspeed`.
+        key: the name of the setting that has the user's part of the config, `local.deepspeed`.
 
     Raises ValueError for a wrong value, and for a setting that DeepSpeed does not know.
     """
@@ -156,8 +156,10 @@ def check_values(local: LocalConfig, key: str) -> None:
     try:
         DeepSpeedConfig(config)
     except ValidationError as error:
-        found = [f"{'.'.join(map(str, one['loc']))}={one['input']}: {one['msg']}" for one in error.errors()]
-        raise ValueError(f"{key}: DeepSpeed refuses {'; '.join(found)}.") from None
+        problems = [
+            f"{'.'.join(map(str, detail['loc']))}={detail['input']}: {detail['msg']}" for detail in error.errors()
+        ]
+        raise ValueError(f"{key}: DeepSpeed refuses {'; '.join(problems)}.") from None
     except Exception as error:  # DeepSpeed has no common exception; asserts are among them
         raise ValueError(f"{key}: DeepSpeed refuses it: {' '.join(str(error).split())}") from None
     unknown = [name for name in local.deepspeed if name not in config.known and name not in OWN_SETTINGS]

@@ -1,4 +1,4 @@
-"""Tensors in files, for optimizer state that does not fit into the machine's memory.
+"""Tensors in files, for optimizer state that does not fit into host memory.
 
 The files are mapped into memory: the operating system reads what the optimizer uses, and writes it back when memory is
 short. DeepSpeed's own offload to disk needs a library that has to be compiled on each machine.

@@ -1,4 +1,8 @@
-"""Decides when free heap memory returns to the system."""
+"""Decides when free heap memory returns to the system.
+
+glibc's allocator either keeps freed memory, which wastes it, or returns it, which costs page faults when it is needed
+again. These functions tune that for a whole process, and do nothing with another C library.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ def return_freed_memory() -> None:
 
 
 def trim_heap(parameters: int) -> None:
-    """Call when a stage with this many parameters is built: glibc keeps the memory of copies that were freed."""
+    """Return the memory of freed copies, which glibc keeps. Call it once a stage with this many parameters is built."""
     if parameters >= MIN_PARAMETERS:
         with contextlib.suppress(AttributeError):  # another C library
             ctypes.CDLL(None).malloc_trim(0)

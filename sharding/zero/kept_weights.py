@@ -1,4 +1,9 @@
-"""Tells ZeRO 3 when to gather weights: those of all experts together, and once a step on ranks that have room."""
+"""Tells ZeRO 3 when to gather weights: those of all experts together, and once a step on ranks that have room.
+
+ZeRO 3 divides each weight among the *copies*, the ranks that hold the same slices, and gathers it for each module's
+call. The engine calls these functions while it is built, to adapt DeepSpeed's rules to experts, custom blocks and
+pipelines.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from torch import nn
 def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
     """Gather the weights that a module reads without calling their own modules, as a `GroupedLinear` does.
 
-    A method `borrowed_parameters` yields each of them after its reader. DeepSpeed's leaf modules would gather them,
+    Its method `borrowed_parameters` yields (reader, weight) pairs. DeepSpeed's leaf modules would gather them,
     too, but their hooks fail in `torch.autograd.grad`.
     """
     for module in stage.modules():
@@ -28,7 +33,10 @@ def allow_own_experts(deepspeed: Any) -> None:
 
 
 def drop_leaf_hooks(optimizer: Any) -> None:
-    """A custom block is a leaf module, whose parameters are gathered together. Its gradients are summed elsewhere."""
+    """Remove the hooks with which DeepSpeed would reduce the gradients of leaf modules: the engine sums them itself.
+
+    A custom block is a leaf module, whose parameters are gathered together.
+    """
     while optimizer._leaf_module_hooks:
         optimizer._leaf_module_hooks.pop().remove()
 

@@ -1,4 +1,4 @@
-"""Hands a stage that was built in the machine's memory to ZeRO 3, so that it never is on the GPU as a whole."""
+"""Hands a stage that was built in host memory to ZeRO 3, so that it never is on the GPU as a whole."""
 
 from __future__ import annotations
 

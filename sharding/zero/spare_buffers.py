@@ -14,7 +14,9 @@ GRADIENT_BUFFERS = (
     "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition",
 )
 PARTITIONS: dict[str, Callable[[Any, int], Any]] = {
-    "single_partition_of_fp32_groups": lambda zero, rank: [one[rank] for one in zero.parallel_partitioned_bit16_groups],
+    "single_partition_of_fp32_groups": lambda zero, rank: [
+        group[rank] for group in zero.parallel_partitioned_bit16_groups
+    ],
     "fp32_partitioned_groups_flat": lambda zero, rank: zero.fp16_partitioned_groups_flat,
 }
 """Master weights of ZeRO 1 and 2, and of ZeRO 3 -> the same elements of the module's parameters."""
@@ -33,10 +35,12 @@ def free_spare_buffers(zero_optimizer: Any, data_rank: int, *, offloads: bool) -
             setattr(zero_optimizer, name, None)
     for name, partitions in PARTITIONS.items():
         if hasattr(zero_optimizer, name):
-            for master, used in zip(getattr(zero_optimizer, name), partitions(zero_optimizer, data_rank), strict=True):
+            for master, partition in zip(
+                getattr(zero_optimizer, name), partitions(zero_optimizer, data_rank), strict=True
+            ):
                 master.grad = None
-                if not offloads and used.dtype == master.dtype:
-                    master.data = used.data
+                if not offloads and partition.dtype == master.dtype:
+                    master.data = partition.data
     getattr(zero_optimizer, "offload_gradient_dict", {}).clear()
     if not offloads and hasattr(zero_optimizer, "_link_all_hp_params"):  # ZeRO 1 and 2 keep views of master weights
         zero_optimizer._link_all_hp_params()
