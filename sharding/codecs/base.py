@@ -1,4 +1,8 @@
-"""The interface of codecs."""
+"""The interface of codecs.
+
+A codec compresses the activations or gradients that travel between two stages. A *message* is the tuple of arrays that
+`encode` returns. Both sides have the microbatch's labels, so what follows from those (`Known`) need not be sent.
+"""
 
 from __future__ import annotations
 
@@ -79,9 +83,9 @@ def check_arrays(format_: Format, arrays: Arrays, shape: tuple[int, ...] = ()) -
 
     shape: of the tensor. If it is not known, it follows from the first array.
     """
-    found = tuple(ArraySpec(str(array.dtype), array.shape) for array in arrays)
-    if found and found[0].shape and not shape:
-        shape = format_.tensor_shape(found[0].shape)
-    if not found or not shape or found != format_.arrays(shape):
-        got = ", ".join(map(str, found)) or "nothing"
+    specs = tuple(ArraySpec(str(array.dtype), array.shape) for array in arrays)
+    if specs and specs[0].shape and not shape:
+        shape = format_.tensor_shape(specs[0].shape)
+    if not specs or not shape or specs != format_.arrays(shape):
+        got = ", ".join(map(str, specs)) or "nothing"
         raise ValueError(f"The codec expects {format_}, but got {got}.")

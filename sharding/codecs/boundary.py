@@ -1,4 +1,9 @@
-"""The codecs of one boundary between two stages."""
+"""The codecs of one boundary between two stages.
+
+The stages on both sides each call `build_boundary` with the same settings, and so get matching codecs for activations
+and for gradients. A *coding* says how one microbatch travels: by the run's codec, by the one of the steps that
+calibrate it, or dense for a comparison.
+"""
 
 from __future__ import annotations
 
@@ -98,9 +103,9 @@ def build_boundary(
 
     Args:
         codec: settings of the run.
-        model: of the run. Its type is that of the messages of a dense codec.
-        compute_type: type of decoded tensors, fp32 or bf16. If empty, that of the model.
-        averaging: of the run; it says how often the codecs learn.
+        model: the run's model. Its dtype is that of the messages of a dense codec.
+        compute_type: dtype of decoded tensors, fp32 or bf16. If empty, that of the model.
+        averaging: the run's settings, which say how often the codecs learn.
     """
     dtype = getattr(torch, DTYPES[compute_type or model.dtype].torch_name)
     calibration = _NEW_CALIBRATION.require(COMPRESSES)(model) if is_calibrated(codec, model) else None
@@ -117,7 +122,7 @@ def _boundary(
     coding: Coding,
 ) -> Boundary:
     forward, backward = (
-        _codec(codec_for(coding, codec), model, way, dtype, calibration, averaging) for way in Direction
+        _codec(codec_for(coding, codec), model, direction, dtype, calibration, averaging) for direction in Direction
     )
     return Boundary(forward, backward)
 

@@ -16,7 +16,11 @@ def travels_by_token(codec: CodecConfig, model: ModelConfig, stage: StageSpec) -
     boundaries = [] if stage.embedding else [stage.index - 1]
     if not stage.head:
         boundaries.append(stage.index)
-    return all(message_format(codec.at(number), model, way).is_by_token for number in boundaries for way in Direction)
+    return all(
+        message_format(codec.at(number), model, direction).is_by_token
+        for number in boundaries
+        for direction in Direction
+    )
 
 
 def sending_ranks(local: LocalConfig, codec: CodecConfig, model: ModelConfig, stage: StageSpec) -> range:

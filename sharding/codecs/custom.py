@@ -59,11 +59,11 @@ class CustomCodec(Codec):
     """One direction of a user's codec. Its class is called at the first message.
 
     Args:
-        format_: of the messages.
+        format_: the format of the messages.
         dtype: type of the decoded tensors.
         codec: settings of the boundary.
-        model: of the run.
-        direction: of the messages.
+        model: the run's model.
+        direction: whether the messages are activations or gradients.
     """
 
     def __init__(
@@ -77,12 +77,13 @@ class CustomCodec(Codec):
         self._functions: dict[torch.device, tuple[Encode, Decode]] = {}
 
     def _on(self, device: torch.device) -> tuple[Encode, Decode]:
+        """Return the user's encode and decode functions for a device. The first call for a device builds the codec."""
         if device not in self._functions:
             config = self._config
             if not config.description:
                 raise PartError(f"The codec {config.name!r} was not tried yet. Start the run through Tessera's API.")
             part = new_codec(config.name, config.source_hash, config.options, self._model)
-            for side in SIDES:  # the stages have those that learn
+            for side in SIDES:  # the stages hold and train the sender and the receiver
                 if getattr(part, side, None) is not None:
                     setattr(part, side, None)
             self._functions[device] = functions_of(
@@ -112,11 +113,11 @@ class CustomCodec(Codec):
         return tuple(array.cpu().numpy() for array in arrays)
 
     def _check(self, encoded: Sequence[Tensor], batch: int, tokens: int) -> None:
-        found = [f"{type_name(values)}{list(values.shape)}" for values in encoded]
+        actual = [f"{type_name(values)}{list(values.shape)}" for values in encoded]
         stated = [f"{stated.dtype}{list(stated.full_shape(batch, tokens))}" for stated in self.format.tensors]
-        if found != stated:
+        if actual != stated:
             raise PartError(
-                f"The codec {self._config.name!r} has returned {', '.join(found)}, but {', '.join(stated)} at the "
+                f"The codec {self._config.name!r} has returned {', '.join(actual)}, but {', '.join(stated)} at the "
                 "start: its types and shapes must not depend on the values."
             )
 
@@ -124,7 +125,8 @@ class CustomCodec(Codec):
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor. Raises ValueError when this codec cannot have made arrays of these shapes.
 
-        Values that the codec fails on give NaN. That names their sender, where an error would end the receiver.
+        If the user's codec fails on the values, the result is NaN. That blames the sender, while an error would end
+        the receiver.
         """
         check_arrays(self.format, arrays)
         batch, tokens, _ = arrays[0].shape
@@ -144,11 +146,12 @@ class CustomCodec(Codec):
 def unpacked(tensors: Sequence[StatedTensor], of_tokens: Tensor, of_sequences: Tensor) -> list[Tensor]:
     """Return copies of a codec's tensors from the bytes [B, T, n] and [B, m] of a message."""
     batch, tokens, _ = of_tokens.shape
-    left = {True: of_tokens, False: of_sequences}
-    found = []
+    # `per_token` -> the bytes of that array which no tensor has taken yet.
+    unread = {True: of_tokens, False: of_sequences}
+    unpacked_tensors = []
     for stated in tensors:
-        source = left[stated.per_token]
-        left[stated.per_token] = source[..., stated.nbytes :]
+        source = unread[stated.per_token]
+        unread[stated.per_token] = source[..., stated.nbytes :]
         values = as_bytes(source[..., : stated.nbytes]).view(getattr(torch, stated.dtype))
-        found.append(values.view(stated.full_shape(batch, tokens)))
-    return found
+        unpacked_tensors.append(values.view(stated.full_shape(batch, tokens)))
+    return unpacked_tensors

@@ -17,7 +17,7 @@ class DenseCodec(Codec):
     """Sends fp32 as float32, and the 16 bits of bf16 as uint16. It is exact where that is the type of the model.
 
     Args:
-        format_: of the messages.
+        format_: the format of the messages.
         dtype: type of the decoded tensors.
     """
 
@@ -37,6 +37,6 @@ class DenseCodec(Codec):
 
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor. Raises ValueError when this codec cannot have made the arrays."""
-        if not any(map(torch.is_tensor, arrays)):  # a direct link has made room for just the right one
+        if not any(map(torch.is_tensor, arrays)):  # a direct link's tensor was allocated with the right shape
             check_arrays(self.format, arrays)
         return share_memory(arrays[0]).view(self._sent).to(device).to(self._dtype)

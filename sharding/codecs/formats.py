@@ -1,5 +1,9 @@
 """What the messages between two stages consist of. No torch: a receiver checks a message before memory is allocated.
 
+A `Format` gives the dtypes and shapes of a message's arrays from the settings alone. The built-in codecs are `dense`,
+`quantized` (4 or 8 bits a value) and `transform`, which rounds a matrix of coefficients with more bits for larger rows.
+It sends those bits as *planes*: one bit of each value of a row. A *gain* is a scale for one token.
+
 Legend: B batch, T tokens, D hidden size.
 """
 
@@ -36,7 +40,7 @@ MAX_PRETRAINED_RATIO = 8
 FEWEST_EVEN_BITS = 3
 """The lowest `codec.bits`. Half a bit less doubles the divergence from the exact model."""
 
-# Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size.
+# A pretrained model's gradients need fewer bits than a new one's: a few tokens and directions have most of their size.
 UNCALIBRATED_BACKWARD_SHARE = 0.3
 CALIBRATED_BACKWARD_SHARE = 0.17
 
@@ -81,7 +85,7 @@ class ArraySpec:
 
 
 class Format(ABC):
-    """What a codec states about the messages of one direction. Plan, door and memory check ask only this."""
+    """What a codec states about the messages of one direction. Plans and all checks of sizes ask only this."""
 
     @abstractmethod
     def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
@@ -163,12 +167,12 @@ class DenseFormat(Format):
 
     @property
     def plain_dtype(self) -> str:
-        """Its own."""
+        """The dtype of the one array, since the message is just the tensor."""
         return self.dtype
 
     @property
     def is_by_token(self) -> bool:
-        """It always is."""
+        """Always true: each token's values are sent as they are."""
         return True
 
     def __str__(self) -> str:
@@ -209,7 +213,7 @@ class QuantizedFormat(Format):
 
     @property
     def is_by_token(self) -> bool:
-        """With fewer than 8 bits, the dither of a gradient depends on a token's place."""
+        """True only with 8 bits. With fewer, the dither of a gradient depends on a token's place."""
         return self.bits == 8
 
     def __str__(self) -> str:
@@ -269,11 +273,11 @@ class TransformFormat(Format):
         rows, columns = (self.kept, tokens) if self.by_channel else (tokens, self.kept)
         sizes = ArraySpec("uint8", (rows,))
         scale = ArraySpec("uint16", (1,))
-        plane = -(-columns // 8)
+        bytes_per_plane = -(-columns // 8)
         gains = [ArraySpec("uint8", (tokens,))] if self.has_gains else []
         others = *gains, ArraySpec("uint8", (columns,)), scale
-        left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
-        planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
+        plane_bytes = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
+        planes = ArraySpec("uint8", (max(rows, int(plane_bytes / max(1, bytes_per_plane))), bytes_per_plane))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
 
     def tensor_shape(self, first: Shape) -> Shape:
@@ -317,14 +321,15 @@ class AllChannelsFormat(Format):
         Their size is `bits` for each value, rounded down to a plane.
         """
         *batch, tokens, _ = shape
+        # Bytes of side information for each token and each channel. A true flag counts as one more byte.
         of_token = 1 + self.calibrated if self.forward else 0  # its gain, and the weight of its prediction
         of_channel = 0 if self.calibrated or tokens < SHORTEST_CENTERED else 1 + self.forward  # its size, and its mean
         sizes = ArraySpec("uint8", (tokens, self.rows))
         scale = ArraySpec("uint16", (1,))
         figures = ArraySpec("uint8", (of_token * tokens + of_channel * self.width,))
         others = (scale, figures) if figures.nbytes else (scale,)
-        left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
-        planes = ArraySpec("uint8", (max(1, int(left * 8 / ROW)), ROW // 8))
+        plane_bytes = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
+        planes = ArraySpec("uint8", (max(1, int(plane_bytes * 8 / ROW)), ROW // 8))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
 
     def tensor_shape(self, first: Shape) -> Shape:
@@ -456,6 +461,7 @@ def _transform_format(codec: CodecConfig, model: ModelConfig, direction: Directi
     width = model.boundary_width
     if model.is_pretrained and codec.bits:
         return AllChannelsFormat(width, codec.bits, forward, calibrated=False)
+    # The budget for one value in both directions together: dense bf16, divided by the ratio.
     bits = 2 * BF16_BITS / codec.ratio
     if model.is_pretrained:
         calibrated = codec.ratio > UNCALIBRATED_RATIO
@@ -516,7 +522,10 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
 
 
 def sent_channels(width: int, ratio: float) -> int:
-    """Return how many channels `transform` sends of a new model."""
+    """Return how many channels `transform` sends of a new model: all up to `FULL_WIDTH_RATIO`, and then fewer.
+
+    The number falls in proportion to the ratio, and is rounded up to a multiple of 8.
+    """
     return min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / ratio / 8))
 
 

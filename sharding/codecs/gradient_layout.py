@@ -1,4 +1,8 @@
-"""What stands where in the flat vector that the replicas of a stage average. Does not import torch."""
+"""Describes where each tensor lies in the flat vector that the replicas of a stage average. Does not import torch.
+
+The layout follows from the settings alone, so a process without the model can compute it. The order must be that of the
+engine's `Accumulator`.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +57,16 @@ def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = D
 
 def codec_sums(model: ModelConfig, stage: StageSpec, codec: CodecConfig) -> int:
     """Return the number of sums from which a stage's codecs learn."""
-    ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
-    formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
+    ends = [] if stage.embedding else [stage.index - 1]
+    if not stage.head:
+        ends.append(stage.index)
+    formats = [message_format(codec.at(end), model, direction) for end in ends for direction in Direction]
     return sum(format_.sums(model.vocab_size) for format_ in formats)
 
 
 @lru_cache(maxsize=1024)
 def _described_tensors(model: ModelConfig, stage: StageSpec) -> list[Rows]:
+    """Return the trained tensors of a transformers architecture or a custom block, from their measured shapes."""
     return [
         (shape[0], shape[1]) if len(shape) == 2 and not name.startswith("layers.") else (1, math.prod(shape))
         for name, shape in parameter_shapes(model, stage).items()
@@ -68,6 +75,7 @@ def _described_tensors(model: ModelConfig, stage: StageSpec) -> list[Rows]:
 
 
 def _own_tensors(model: ModelConfig, stage: StageSpec) -> list[Rows]:
+    """Return the built-in decoder's trained tensors. Only the first stage has the embedding, and the last the head."""
     vocabulary = (model.vocab_size, model.hidden_size)
     tensors = [(1, size) for size in _block_sizes(model)] * len(stage.layers)
     if not model.lora_rank:
@@ -82,11 +90,13 @@ def _block_sizes(model: ModelConfig) -> list[int]:
     matrices = block_matrices(model)
     if model.lora_rank:
         return [model.lora_rank * side for name in adapted_matrices(model) for side in reversed(matrices[name])]
-    sizes = [model.hidden_size]
+    sizes = [model.hidden_size]  # the attention's norm
     for name, (outputs, inputs) in matrices.items():
         sizes.append(outputs * inputs)
         if model.family == "qwen2" and name in ("q_proj", "k_proj", "v_proj"):
-            sizes.append(outputs)
+            sizes.append(outputs)  # the bias
         if name == "o_proj":
-            sizes += [model.head_size] * 2 * (model.family == "qwen3") + [model.hidden_size]
+            if model.family == "qwen3":
+                sizes += [model.head_size] * 2  # the norms of queries and keys
+            sizes.append(model.hidden_size)  # the feed-forward's norm
     return sizes

@@ -1,4 +1,8 @@
-"""What a stage asks of codecs that learn. An extension has them."""
+"""The interfaces of codecs that learn from the messages which they carry. An extension implements them.
+
+Sender and receiver see the same messages, so each computes the same sums from them and learns the same, without any
+further traffic between them.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,14 @@ class Learned(Protocol):
 
     @property
     def state(self) -> Tensor:
-        """All of it as one fp32 vector."""
+        """Everything that was learned, as one fp32 vector."""
 
     def load(self, state: Tensor) -> None:
         """Continue with the state of another one. A state of zeros has learned nothing."""
 
 
 class LearnedPrediction(Learned, Protocol):
-    """It is corrected throughout a run."""
+    """A codec's prediction of its tensors, which is corrected throughout a run."""
 
     def learn(self, sums: Tensor, device: str = "cpu") -> None:
         """Learn from the sums over all tokens of a step, on a device that has float64."""
@@ -36,7 +40,7 @@ class LearnedPrediction(Learned, Protocol):
 
 
 class LearnedCalibration(Learned, Protocol):
-    """It is made in the steps that calibrate, and then stays."""
+    """A codec's fit to a pretrained model, which is made in the steps that calibrate and then stays fixed."""
 
     def add(self, sums: Tensor) -> None:
         """Take the sums of a step."""

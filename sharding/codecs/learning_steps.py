@@ -1,8 +1,9 @@
 """The steps whose messages `transform` learns from. Pure functions of the settings, so both sides agree. No torch.
 
-Its sums travel exactly, and can be several times as large as a rounded average. So a run that saves bytes collects them
-only in the last step of each span. Spans grow with the age of the run, because the start needs short ones: there, the
-prediction of a gradient is soon out of date, and then makes a training run diverge.
+The codec learns from sums over its messages. They travel unrounded with the replicas' average, and can be several
+times as large as a rounded one. So a run that saves bytes divides its steps into *spans*, and collects sums only in the
+last step of each. Spans grow with the age of the run, because the start needs short ones: there, the prediction of a
+gradient is soon out of date, and then makes a training run diverge.
 """
 
 from __future__ import annotations
@@ -26,17 +27,23 @@ def rounds_between_sums(averaging: AveragingConfig) -> int:
 def collects_sums(averaging: AveragingConfig, step: int) -> bool:
     """Whether the messages of a step are added to the sums."""
     ends, longest = _spans(averaging)
-    return step + 1 in ends if step < ends[-1] else (step + 1 - ends[-1]) % longest == 0
+    if step < ends[-1]:  # the spans are still growing
+        return step + 1 in ends
+    return (step + 1 - ends[-1]) % longest == 0
 
 
 def collecting_share(averaging: AveragingConfig, steps: int) -> float:
     """Return the share of a run's steps that collect sums."""
     ends, longest = _spans(averaging)
-    return (bisect_right(ends, steps) - 1 + max(0, steps - ends[-1]) // longest) / steps if steps else 1.0
+    if not steps:
+        return 1.0
+    growing_spans = bisect_right(ends, steps) - 1
+    full_spans = max(0, steps - ends[-1]) // longest
+    return (growing_spans + full_spans) / steps
 
 
 def predicts_gradients(averaging: AveragingConfig) -> bool:
-    """Whether the codec learns often enough at the start for that."""
+    """Whether the codec learns often enough at the start of a run to predict gradients safely."""
     if not averaging.has_local_steps:
         return averaging.bits == 32 or averaging.growth <= GROWTH
     return 0 < averaging.growth <= GROWTH

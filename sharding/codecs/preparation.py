@@ -1,4 +1,9 @@
-"""Which boundaries of a run are calibrated, in which steps, and how their tensors travel meanwhile. No torch."""
+"""Which boundaries of a run are calibrated, in which steps, and how their tensors travel meanwhile. No torch.
+
+For a pretrained model, `transform` at a high ratio first *calibrates*: for some steps it collects statistics of the
+messages, and nothing is trained. Its lossy codec is also *checked*, by repeating validation microbatches with dense
+messages. In preference tuning, steps that *score* the pairs with the reference model follow the calibration.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +19,12 @@ from sharding.train_config import TrainConfig
 TOKENS_PER_CHANNEL = 16
 """Default of a calibration. With half as many, SmolLM2 has a seventh more error."""
 SLOW_CALIBRATION_WIDTH = 3072
-"""From this width on, a calibration takes over two processor minutes a boundary, and no plan suggests one."""
+"""From this width on, a calibration takes over two CPU minutes a boundary, and no plan suggests one."""
 MAX_CALIBRATION_STEPS = 256
 
 
 class StepSizes(Protocol):
-    """What the `train` section says about them."""
+    """The settings of the `train` section that decide the size of a step and of a validation."""
 
     @property
     def num_microbatches(self) -> int:
@@ -27,11 +32,11 @@ class StepSizes(Protocol):
 
     @property
     def microbatch_size(self) -> int:
-        """Sequences."""
+        """The sequences in a microbatch."""
 
     @property
     def seq_len(self) -> int:
-        """Tokens."""
+        """The tokens in a sequence."""
 
     @property
     def validation_microbatches(self) -> int:
@@ -42,9 +47,11 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
     """Return the steps in which a run calibrates and checks its codec."""
     boundaries = [codec.at(number) for number in range(stages - 1)]
     steps = tuple(codec.calibration_steps)
-    if not steps and any(is_calibrated(one, model) for one in boundaries):
+    if not steps and any(is_calibrated(boundary, model) for boundary in boundaries):
         steps = tuple(range(calibration_length(codec, model, train)))
-    is_lossy = not all(message_format(one, model, Direction.FORWARD).is_exact(model.dtype) for one in boundaries)
+    is_lossy = not all(
+        message_format(boundary, model, Direction.FORWARD).is_exact(model.dtype) for boundary in boundaries
+    )
     checks = is_lossy and model.is_pretrained
     scoring = _scoring(train, len(steps)) if isinstance(train, TrainConfig) else ()
     if not checks:
@@ -53,7 +60,10 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
 
 
 def _scoring(train: TrainConfig, first: int) -> tuple[range, ...]:
-    """Scores follow the calibration, so that they have passed the same codec as those that they are compared with."""
+    """Return the ranges of steps that score pairs.
+
+    They follow the calibration, so that the scores have passed the same codec as those that they are compared with.
+    """
     if bounds := train.scoring_steps:
         return tuple(map(range, bounds[0::2], bounds[1::2], strict=False))
     return (range(first, first + train.scoring_length),) if train.scoring_length else ()
@@ -62,11 +72,11 @@ def _scoring(train: TrainConfig, first: int) -> tuple[range, ...]:
 def _advice(codec: CodecConfig, model: ModelConfig, boundaries: list[CodecConfig]) -> str:
     """Return the settings of the next more accurate codec."""
     also = ", also in codec.overrides" if codec.overrides else ""
-    if any(is_calibrated(one, model) for one in boundaries):
+    if any(is_calibrated(boundary, model) for boundary in boundaries):
         return f"a lower codec.ratio, such as 4, or more codec.calibration_tokens{also}"
-    if any(codec_method(one.name).has_ratio for one in boundaries):
+    if any(codec_method(boundary.name).has_ratio for boundary in boundaries):
         return f"codec.name=quantized{also}"
-    if any(codec_method(one.name).has_code_types and one.forward == "int4" for one in boundaries):
+    if any(codec_method(boundary.name).has_code_types and boundary.forward == "int4" for boundary in boundaries):
         return f"codec.forward=int8, or codec.name=transform{also}"
     return f"codec.name=dense codec.dtype=model{also}"
 
@@ -95,6 +105,8 @@ def used_codecs(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
 
 def calibration_values(codec: CodecConfig, model: ModelConfig, stage: StageSpec) -> int:
     """Return how many values the replicas of a stage add up in a step that calibrates, instead of their gradient."""
-    ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
+    ends = [] if stage.embedding else [stage.index - 1]
+    if not stage.head:
+        ends.append(stage.index)
     count = sum(is_calibrated(codec.at(number), model) for number in ends)
     return max(1, count * sum(calibration_sums(model.vocab_size, model.boundary_width)))

@@ -1,5 +1,9 @@
 """Tries a user's codec at the start of a run: finds out what it sends, and refuses one that a run cannot use.
 
+Receivers must know the dtypes and shapes of a message before it comes, so `described` records them from test inputs. A
+codec's *ends* are its trained `sender` and `receiver` modules, if it has any. `flaw` looks for faults that would spoil
+the training without an error.
+
 Legend: B batch, T tokens, D hidden size, K channels between the sender and the receiver.
 """
 
@@ -27,7 +31,7 @@ SHORT_ROWS = (8, 24)
 GRADIENT_OF_A_TOKEN = 0.02
 """About the size of the gradient at a boundary, times the tokens of a step, of which the loss is the mean."""
 LATER_CALLS = (1, 10, 100, 1000, 10**4, 10**5, 10**6)
-"""By these a codec's counters are advanced, to see what it does later in a run."""
+"""The amounts by which a codec's counters are advanced, to see what it does later in a run."""
 REPEATED = "but a microbatch that is computed again must give the same: keep no state, and seed a generator of its own"
 
 
@@ -57,7 +61,7 @@ def described(
             ends = CodecEnds(name, source_hash, codec.options, width, tuple(layers), _sizes(sender), _sizes(receiver))
         if hasattr(part, "encode"):
             with torch.no_grad():
-                messages = [_tried(*functions_of(part, way), width, seq_len, is_open) for way in Direction]
+                messages = [_tried(*functions_of(part, direction), width, seq_len, is_open) for direction in Direction]
             description = CodecDescription(forward=messages[0], backward=messages[1])
         else:
             description = CodecDescription(rounding=getattr(part, "rounding", INT8.name))
@@ -150,6 +154,7 @@ def _refusing(name: str) -> Iterator[None]:
 
 
 def _check_members(part: Any) -> None:
+    """Refuse a codec whose methods, modules or parameters do not fit together."""
     for pair in (("encode", "decode"), ("encode_gradient", "decode_gradient")):
         if hasattr(part, pair[0]) != hasattr(part, pair[1]):
             raise _RefusedError(f"needs both {pair[0]} and {pair[1]}")
@@ -185,7 +190,7 @@ def _sizes(end: LearnedEnd) -> tuple[int, ...]:
 
 
 def _tried_ends(sender: LearnedEnd, receiver: LearnedEnd, model: ModelConfig, tokens: int) -> int:
-    """Return the channels between the two."""
+    """Check the sender and the receiver on a test input, and return the number of channels between them."""
     x_BTD = torch.randn(BATCH, tokens, model.hidden_size, requires_grad=True)
     ids_BT = torch.randint(model.vocab_size, (BATCH, tokens))
     ids_BT[0, -1] = model.vocab_size - 1
@@ -207,7 +212,7 @@ def _tried_ends(sender: LearnedEnd, receiver: LearnedEnd, model: ModelConfig, to
 
 
 def _tried(encode: Encode, decode: Decode, width: int, seq_len: int, is_open: bool) -> StatedMessage:
-    """Return what one direction sends."""
+    """Check one direction's `encode` and `decode` on test inputs, and return the description of its messages."""
     x_BTD = torch.randn(BATCH, seq_len, width)
     first = [values.clone() for values in _encoded(encode, x_BTD)]
     decoded_BTD = _decoded(decode, first, x_BTD)
@@ -231,9 +236,9 @@ def _tried(encode: Encode, decode: Decode, width: int, seq_len: int, is_open: bo
 
 
 def _encoded(encode: Encode, x_BTD: Tensor) -> tuple[Tensor, ...]:
-    given_BTD = x_BTD.clone()
-    encoded = as_tuple(encode(given_BTD))
-    if not torch.equal(given_BTD, x_BTD):
+    input_BTD = x_BTD.clone()
+    encoded = as_tuple(encode(input_BTD))
+    if not torch.equal(input_BTD, x_BTD):
         raise _RefusedError("writes to the tensor that it encodes, which the backward pass still needs")
     if not encoded or not all(isinstance(values, Tensor) and type_name(values) in TYPE_BYTES for values in encoded):
         raise _RefusedError("must return tensors of real numbers or truth values from encode, and nothing else")
@@ -248,8 +253,8 @@ def _encoded(encode: Encode, x_BTD: Tensor) -> tuple[Tensor, ...]:
 def _decoded(decode: Decode, encoded: Sequence[Tensor], x_BTD: Tensor) -> Tensor:
     y_BTD = decode(*(values.clone() for values in encoded))
     if not isinstance(y_BTD, Tensor) or y_BTD.shape != x_BTD.shape:
-        found = list(y_BTD.shape) if isinstance(y_BTD, Tensor) else f"a {type(y_BTD).__name__}"
-        raise _RefusedError(f"must decode to one tensor of the input's shape {list(x_BTD.shape)}, but returns {found}")
+        actual = list(y_BTD.shape) if isinstance(y_BTD, Tensor) else f"a {type(y_BTD).__name__}"
+        raise _RefusedError(f"must decode to one tensor of the input's shape {list(x_BTD.shape)}, but returns {actual}")
     if not y_BTD.isfinite().all():
         kind = "a finite input" if x_BTD.any() else "zeros"
         raise _RefusedError(f"makes values that are not finite of {kind}")
@@ -257,7 +262,10 @@ def _decoded(decode: Decode, encoded: Sequence[Tensor], x_BTD: Tensor) -> Tensor
 
 
 def _check_any_values(decode: Decode, encoded: Sequence[Tensor]) -> None:
-    """An index that is out of range ends all work on a GPU, so no handler could save the receiver."""
+    """Refuse a codec whose `decode` fails on random bytes.
+
+    An index that is out of range ends all work on a GPU, so no handler could save the receiver.
+    """
     noise = []
     for values in encoded:
         most = 2 if values.dtype == torch.bool else 256
@@ -273,7 +281,11 @@ def _check_any_values(decode: Decode, encoded: Sequence[Tensor]) -> None:
 
 
 def _stated(encode: Encode, decode: Decode, full: Sequence[Tensor], x_BTD: Tensor) -> StatedMessage:
-    """Each tensor either has values for each token, or the same shape for all lengths. Else rows are padded."""
+    """Describe a message by comparing the tensors of full rows with those of shorter ones.
+
+    Each tensor must either have values for each token, or the same shape for all lengths. Otherwise rows are padded to
+    the full length.
+    """
     seq_len = x_BTD.shape[1]
     padded = tuple(StatedTensor(type_name(values), tuple(values.shape[1:]), per_token=False) for values in full)
     shorter = {}

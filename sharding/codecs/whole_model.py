@@ -1,4 +1,8 @@
-"""Lets a whole model in one process compute what stages compute that send each other encoded tensors."""
+"""Lets a whole model in one process compute what stages compute that send each other encoded tensors.
+
+The single-process reference uses this to match a run with a lossy codec. Hooks encode and decode the activation
+wherever a boundary would be, and its gradient on the way back. Each such place is a `Crossing`.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +97,7 @@ class Crossings:
             hook.remove()
 
     def expect(self, labels_BT: Tensor, coding: Coding = Coding.CODEC) -> None:
-        """The next microbatch has these labels, and travels in this way. Without that, all its tokens count."""
+        """Set the labels and the coding of the next microbatch. Without this call, all its tokens count."""
         self._labels_BT = labels_BT
         for crossing in self._crossings:
             crossing.coding = coding
@@ -104,21 +108,27 @@ class Crossings:
             crossing.collects = collects
 
     def finish_calibration(self) -> None:
-        """Learn from all microbatches that have travelled for it."""
+        """Complete each calibration from all microbatches that have travelled for it."""
         for calibration in self.calibrations:
             calibration.finish()
 
     @property
     def calibrations(self) -> list[LearnedCalibration]:
         """The calibrations of the boundaries that have one."""
-        return [one.boundary.calibration for one in self._crossings if one.boundary.calibration is not None]
+        return [
+            crossing.boundary.calibration for crossing in self._crossings if crossing.boundary.calibration is not None
+        ]
 
     def _cross(self, crossing: Crossing, _block: nn.Module, _inputs: object, output: Any) -> Tensor:
-        """A layer of transformers may return a tuple, and may have several residual streams."""
+        """Send a layer's output through a crossing. This is a forward hook.
+
+        A layer of transformers may return a tuple, and may have several residual streams.
+        """
         y = output if isinstance(output, Tensor) else output[0]
         return crossing(y.flatten(2), self._known).view(y.shape)
 
     def _remember(self, _embedding: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        """Note what both sides know of the microbatch that begins. This is a forward pre-hook of the embedding."""
         self._known = Known.of(self._labels_BT) if self._labels_BT.numel() else Known(inputs[0][:, 1:])
         self._labels_BT = torch.empty(0)
 
@@ -130,4 +140,4 @@ class Crossings:
     @property
     def predictions(self) -> list[LearnedPrediction]:
         """What the boundaries have learned."""
-        return [one.prediction for crossing in self._crossings for one in crossing.boundary.learners.values()]
+        return [learner.prediction for crossing in self._crossings for learner in crossing.boundary.learners.values()]

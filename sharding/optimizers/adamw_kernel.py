@@ -1,4 +1,8 @@
-"""AdamW as one Triton kernel, with the roundings of `reproducible.AdamW`. Importing it needs Triton."""
+"""AdamW as one Triton kernel, with the roundings of `reproducible.AdamW`. Importing it needs Triton.
+
+`fused_update.py` calls it. `rest1` and `rest2` are 1 - beta1 and 1 - beta2, the other factors are those of
+`AdamW.factors`, and `computed` is the copy of the weights that the module computes with.
+"""
 
 from __future__ import annotations
 

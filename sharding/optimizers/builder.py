@@ -1,4 +1,8 @@
-"""Builds the torch optimizer that every participant uses."""
+"""Builds the torch optimizer that every participant uses.
+
+Each group of parameters gets a *rule*, which updates it element by element (`reproducible.py`). The *hidden* matrices
+are those of the decoder blocks. With Muon, `MatrixUpdates` computes their updates first, as that needs whole matrices.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ def build_whole_optimizer(
         state = optimizer.state
         optimizer.register_step_pre_hook(lambda *_: replace_gradients_by_updates(matrices, state, config.muon_momentum))
         return optimizer
-    updates = build_matrix_updates({name: one.shape for name, one in parameters.items()}, config)
+    updates = build_matrix_updates({name: parameter.shape for name, parameter in parameters.items()}, config)
 
     def replace_gradients(*_: object) -> None:
         for name, parameter in parameters.items():
@@ -92,7 +96,7 @@ def build_whole_optimizer(
 def build_matrix_updates(
     shapes: Mapping[str, Sequence[int]], config: OptimizerConfig, ranks: LocalRanks | None = None, device: str = "cpu"
 ) -> MatrixUpdates:
-    """Return what makes the updates of those parameters that Muon updates; of none with other optimizers."""
+    """Return the `MatrixUpdates` for the parameters that Muon updates. With another optimizer, it has none."""
     matrices = {name: shape for name, shape in shapes.items() if uses_muon(config, name, shape)}
     return MatrixUpdates(matrices, config.muon_momentum, ranks, device)
 

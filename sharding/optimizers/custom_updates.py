@@ -1,4 +1,8 @@
-"""What a shard asks of the user's own optimizer. An extension supplies it."""
+"""What a shard asks of the user's own optimizer. An extension supplies it.
+
+A custom optimizer needs whole parameters, so each has an *owner*: the one local rank that steps it and keeps its state.
+The *inner* optimizer takes the ordinary steps, and the *outer* one ends a round of local steps.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +50,13 @@ class CustomUpdates(Protocol):
         """Return the shape of the vector with a parameter's state."""
 
     def state(self, name: str) -> Tensor:
-        """Return that vector, on the CPU."""
+        """Return the vector with a parameter's state, on the CPU."""
 
     def own_state(self, name: str) -> Tensor:
         """Return the vector of one of this rank's parameters, without sending it."""
 
     def forget(self) -> None:
-        """Let the optimizer begin anew."""
+        """Reset the optimizer's state."""
 
     def load(self, name: str, vector: Tensor) -> None:
         """Take a parameter's state, after `forget`. Raises ValueError if it is malformed."""

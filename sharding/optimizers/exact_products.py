@@ -6,7 +6,7 @@ every sum of their products exactly. Then no addition rounds, and the order does
 Algorithms 59, 2012, split factors like this). The factors keep 19 to 22 binary digits, relative to the largest element
 of their row or column; float32 has 24, and other implementations of Muon compute with the 8 digits of bfloat16.
 
-A GPU gets the same sums faster from products of bytes: consumer cards multiply int8 several hundred times as fast as
+A GPU gets the same sums faster from products of bytes: consumer GPUs multiply int8 several hundred times as fast as
 float64. Nothing is rounded, so the result is that of a product in float64 (Ootomo et al., arXiv 2306.11975).
 """
 
@@ -24,7 +24,7 @@ from torch.nn.functional import pad
 
 log = logging.getLogger("tessera.shards")
 SLICES = 3
-"""Bytes of an element."""
+"""The bytes, or digits to base 256, into which an element is split."""
 MAX_TERMS = (1 << 17) - 1
 """The maximum number of terms in a sum. int32 holds this many products of two bytes."""
 TILE = 32
@@ -38,7 +38,7 @@ FLOAT64_DIGITS = 53
 MAX_DIGITS = 22
 """The most binary digits of a rounded element: three bytes hold them, with the sign."""
 FEW_COLUMNS = 32
-"""This many are orthogonalised one after the other, which is quicker than many small exact products."""
+"""Up to this many columns are orthogonalised one after the other, which is quicker than many small exact products."""
 
 
 def sliced_product(a: Tensor, b: Tensor) -> Tensor:
@@ -48,13 +48,14 @@ def sliced_product(a: Tensor, b: Tensor) -> Tensor:
     total = torch.zeros(len(left[0]), len(right[0]), dtype=torch.float64, device=a.device)
     for place in reversed(range(2 * SLICES - 1)):  # Horner's rule
         total *= 256
-        for one in range(max(0, place - SLICES + 1), min(place, SLICES - 1) + 1):
-            other = place - one
-            if b is a and one > other:
+        for left_digit in range(max(0, place - SLICES + 1), min(place, SLICES - 1) + 1):
+            right_digit = place - left_digit
+            # In a @ a.T, the product of digits (i, j) is the transpose of that of (j, i), so only one is computed.
+            if b is a and left_digit > right_digit:
                 continue
-            product = torch._int_mm(left[one], right[other].T)
+            product = torch._int_mm(left[left_digit], right[right_digit].T)
             total += product
-            if b is a and one < other:
+            if b is a and left_digit < right_digit:
                 total += product.T
     return total[: len(a), : len(b)]
 
@@ -159,6 +160,7 @@ def _column_by_column(matrix: Tensor) -> Tensor:
 
 
 def _digits(a: Tensor) -> int:
+    """Return the binary digits d that both factors may keep: a sum of n products needs 2 d + log2(n) <= 53."""
     return min(MAX_DIGITS, (FLOAT64_DIGITS - (a.shape[1] - 1).bit_length()) // 2)
 
 
@@ -169,7 +171,10 @@ def _rounded(matrix: Tensor, digits: int, dimension: int) -> Tensor:
 
 
 def _multiples(matrix: Tensor, digits: int, dimension: int) -> tuple[Tensor, Tensor]:
-    """Return these multiples, at most 2^digits, and the powers of two; NaN where an element is not finite."""
+    """Return the elements as whole multiples, at most 2^digits, of a unit for each row or column, and the units.
+
+    The units are powers of two; NaN where an element is not finite.
+    """
     largest = matrix.abs().amax(dimension, keepdim=True)
     power = torch.where(largest == 0, 1.0, largest / torch.frexp(largest).mantissa)
     unit = power * 2.0**-digits
@@ -189,7 +194,8 @@ def orthogonalized(matrix: Tensor) -> Tensor:
     gram = _product_of_rows(x, x)
     norm = max(math.sqrt(math.fsum(gram.diagonal().tolist())), SMALLEST_NORM)
     # CUDA would multiply by the reciprocal of a Python number, which rounds twice.
-    x, gram = x / x.new_full((), norm), gram / x.new_full((), norm * norm)
+    x = x / x.new_full((), norm)
+    gram = gram / x.new_full((), norm * norm)
     for iteration in range(ITERATIONS):
         if iteration:
             gram = _product_of_rows(x, x)

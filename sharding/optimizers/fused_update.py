@@ -1,4 +1,8 @@
-"""Updates a parameter on a GPU with one kernel instead of sixteen, once that has shown the bits of the plain update."""
+"""Updates a parameter on a GPU with one AdamW kernel instead of sixteen.
+
+Replicas must keep equal bits, so a shard uses the kernel only after `has_equal_bits` has compared it with the plain
+update on the CPU. `computed` is the copy of the weights that the module computes with.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +48,12 @@ def has_equal_bits(device: str, dtype: torch.dtype) -> bool:
     magnitudes = torch.empty(_TRIAL_ELEMENTS).uniform_(-60, 2, generator=generator).exp()
     weights, gradient, mean, root = torch.randn(4, _TRIAL_ELEMENTS, generator=generator) * magnitudes
     expected = [weights, mean, root.square()]
-    found = [values.to(device, copy=True) for values in expected]
-    computed = found[0].to(dtype)
+    on_gpu = [values.to(device, copy=True) for values in expected]
+    computed = on_gpu[0].to(dtype)
     rule = AdamW()
     factors = rule.factors(_TRIAL_GROUP, {"step": 7.0})
-    if not fused_update(rule, factors, found[0], gradient.to(device), found[1:], _TRIAL_SCALE, computed):
+    if not fused_update(rule, factors, on_gpu[0], gradient.to(device), on_gpu[1:], _TRIAL_SCALE, computed):
         return False
     update_elements(rule, factors, weights, gradient, expected[1:], _TRIAL_SCALE)
-    pairs = zip((*found, computed), (*expected, weights.to(dtype)), strict=True)
+    pairs = zip((*on_gpu, computed), (*expected, weights.to(dtype)), strict=True)
     return all(torch.equal(ours.cpu().view(torch.uint8), theirs.view(torch.uint8)) for ours, theirs in pairs)

@@ -16,7 +16,7 @@ from sharding.pretrained.parameter_patterns import matches, names_of
 
 SETTINGS = ("lr_ratio", "weight_decay")
 USUAL_VOCABULARY = 4096
-"""Stands in until the tokenizer is known."""
+"""The vocabulary size that stands in until the tokenizer is known."""
 
 
 def meta_parameters(model: ModelConfig) -> dict[str, nn.Parameter]:
@@ -29,25 +29,26 @@ def check_groups(optimizer: OptimizerConfig, model: ModelConfig) -> None:
     """Raise ValueError for a pattern that matches no trained parameter, or only those of later entries."""
     parameters = meta_parameters(model)
     names = {name: names_of(model, name) for name in parameters}
-    trained = {name: known for name, known in names.items() if known and parameters[name].requires_grad}
-    taken: set[tuple[str, str]] = set()
+    trained = {name: aliases for name, aliases in names.items() if aliases and parameters[name].requires_grad}
+    overridden: set[tuple[str, str]] = set()
+    # Later entries override earlier ones, so go backwards and collect the (parameter, setting) pairs that they set.
     for number, group in reversed(list(enumerate(optimizer.groups))):
         entry = f"optimizer.groups[{number}].match={group.match}"
-        matched = [name for name, known in trained.items() if any(matches(group.match, one) for one in known)]
-        if not matched and any(matches(group.match, one) for known in names.values() for one in known):
+        matched = [name for name, aliases in trained.items() if any(matches(group.match, alias) for alias in aliases)]
+        if not matched and any(matches(group.match, alias) for aliases in names.values() for alias in aliases):
             raise ValueError(f"{entry} matches only frozen parameters. {_advice(group.match, trained.values())}")
         if not matched:
             raise ValueError(f"{entry} matches no parameter. {_advice(group.match, trained.values())}")
-        given = {(name, setting) for name in matched for setting in SETTINGS if getattr(group, setting) is not None}
-        if given <= taken:
+        assigned = {(name, setting) for name in matched for setting in SETTINGS if getattr(group, setting) is not None}
+        if assigned <= overridden:
             raise ValueError(f"{entry} has no effect, since later entries override it. Put it after them.")
-        taken |= given
+        overridden |= assigned
 
 
 def _advice(pattern: str, names: Collection[tuple[str, ...]]) -> str:
     """Return a sentence with a similar pattern that matches, or else with some names."""
     usual = [known[0] for known in names]
-    layers = {int(found[1]) for known in names if (found := re.match(r"layers\.(\d+)", known[-1]))}
+    layers = {int(match[1]) for known in names if (match := re.match(r"layers\.(\d+)", known[-1]))}
     if layers and (asked := re.search(r"(?:layers?|h|blocks?)\.(\d+)", pattern)) and int(asked[1]) > max(layers):
         return f"The layers are 0 to {max(layers)}."
     bare = pattern.replace("\\", "").strip("^$*.")

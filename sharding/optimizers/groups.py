@@ -1,4 +1,8 @@
-"""The parameter groups that every optimizer gets, built in or custom."""
+"""The parameter groups that every optimizer gets, built in or custom.
+
+Parameters with the same learning rate and weight decay share a group. A *hidden* matrix is a weight matrix of a decoder
+block, which Muon may update. A *table* only has the shape of a matrix, and is treated like a vector (`tables.py`).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def parameter_groups(
     Only matrices have weight decay. Without `decay_embeddings`, the token embedding has none either, as in OLMo 2
     (arXiv 2501.00656). The entries of `config.groups` override that.
 
-    model: that has the parameters. Without it, patterns match only the given names.
+    model: the model that has the parameters. Without it, patterns match only the given names.
     hidden_apart: whether the matrices of the blocks have groups of their own, in which `hidden` is true.
     """
     groups: dict[tuple[bool, bool, float, float], Group] = {}

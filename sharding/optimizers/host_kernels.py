@@ -1,4 +1,4 @@
-"""Chooses between compiled loops and NumPy's or torch's operations, for tensors in the machine's memory."""
+"""Chooses between compiled loops and NumPy's or torch's operations, for tensors in host memory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def load_host_kernels() -> Any:
     """Return the module `host_loops`, or None. Loading it takes a second and 150 MB, which pays for a large stage."""
     try:
         from sharding.optimizers import host_loops
-    except Exception as error:  # Numba, LLVM and a NumPy that is too new for them each have their own
+    except Exception as error:  # Numba, LLVM and a NumPy that is too new for them each raise their own error
         log.warning("Numba cannot compile the update, so NumPy computes it, more slowly: %s", error)
         return None
     return host_loops
@@ -31,5 +31,5 @@ def prepare_updates(device: str, values: int) -> None:
 
 
 def host_kernels(values: Tensor) -> Any:
-    """Return that module if this process has loaded it, and the values are in the machine's memory; else None."""
+    """Return the module `host_loops` if this process has loaded it and the values are on the CPU; else None."""
     return load_host_kernels() if values.is_cpu and load_host_kernels.cache_info().currsize else None

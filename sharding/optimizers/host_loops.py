@@ -1,4 +1,6 @@
-"""Loops that pass a large stage's memory once. Importing this module compiles them; `host_kernels.py` decides when.
+"""CPU loops that traverse a large stage's memory only once.
+
+Importing this module compiles them with Numba; `host_kernels.py` decides when.
 
 The updates have the bits of their rules in `reproducible.py` and `outer.py`, since each operation rounds once.
 Loops that only read take four quarters side by side, because a core then gets 1.5 times the bandwidth.
@@ -56,6 +58,7 @@ def weighted_rows(bits_RC: npt.NDArray[np.int32], weights_C: npt.NDArray[np.int3
     sums_R = np.empty(len(bits_RC), np.int64)
     last = len(bits_RC) - 1
     n = last // 4 + 1
+    # One row from each quarter at a time. A number beyond the end repeats the last row, which does no harm.
     for a in range(n):
         b, c, d = min(a + n, last), min(a + 2 * n, last), min(a + 3 * n, last)
         of_a = of_b = of_c = of_d = np.int64(0)

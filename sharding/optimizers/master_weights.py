@@ -26,7 +26,7 @@ class MasterWeights:
 
     @torch.no_grad()
     def publish(self) -> None:
-        """Let the model compute with the present values."""
+        """Copy the master weights into the model's parameters, so that it computes with them."""
         for parameter, master in self._copies:
             parameter.copy_(master)
 

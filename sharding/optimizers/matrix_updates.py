@@ -1,6 +1,9 @@
 """Muon for the hidden matrices of a stage: momentum and orthogonalisation, which need whole matrices.
 
-The local ranks share the matrices, so that all of them compute at the same time. Each keeps the momentum of its own.
+The *hidden* matrices are those of the decoder blocks. The caller passes each gradient to `take`, and then gets the
+updates from `compute` or `own_updates`.
+
+The local ranks divide the matrices, so that all of them compute at the same time. Each keeps the momentum of its own.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ class MatrixUpdates:
     """Makes the update of each matrix from its gradient. All local ranks must make the same calls.
 
     Args:
-        shapes: of the hidden matrices, by name.
+        shapes: the shapes of the hidden matrices, by name.
         momentum: decay rate of the momentum.
         ranks: the local ranks.
         device: where this rank computes.
@@ -41,7 +44,7 @@ class MatrixUpdates:
         self._gradients: dict[str, Tensor] = {}
         self._momenta: dict[str, Tensor] = {}
         self.orthogonalized: Callable[[Tensor], Tensor] = orthogonalized
-        """By default it has the same bits on all devices."""
+        """The function that orthogonalises an update. The default has the same bits on all devices."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._shapes
@@ -100,7 +103,7 @@ class MatrixUpdates:
             momentum.zero_()
 
     def own_momentum(self, name: str) -> Tensor:
-        """Return the momentum of one of this rank's matrices. It is allocated late, as a holder may never use it."""
+        """Return the momentum of one of this rank's matrices. It is allocated late, as a shard may never step."""
         if name not in self._momenta:
             self._momenta[name] = self._empty(name).zero_()
         return self._momenta[name]
@@ -112,6 +115,7 @@ class MatrixUpdates:
         return torch.empty(tuple(self._shapes[name]), dtype=torch.float32, device=self._device)
 
     def _from_its_rank(self, name: str, own: Tensor | None) -> Tensor:
+        """Broadcast a matrix's values from its owner, which passes them as `own`."""
         values = self._empty(name) if own is None else own.contiguous()
         dist.broadcast(values, self._rank_of[name])
         return values

@@ -1,5 +1,9 @@
 """Finds what a custom optimizer has changed since it was built, and gives that to a new one.
 
+`OptimizerState` takes a fingerprint of the optimizer's attributes right after it is built, and compares with that
+whenever a state is saved. A *holder* is an object whose attributes are searched: the optimizer, its helpers, and the
+groups of inner optimizers. A *vector* is the packed state of one parameter (`packed_state.py`).
+
 `optimizer.state[weight]` and the groups are always saved. Beyond those, an optimizer may count in an attribute, keep a
 dict by weight, or wrap another optimizer. Each such value is an `Entry`. One that belongs to no weight is saved with
 every weight, so that any layout finds it.
@@ -44,7 +48,7 @@ class Entry:
     """An attribute, or one item of a dict in an attribute."""
 
     holder: str
-    """The way to the object that has the attribute, such as `inner.`; empty for the optimizer itself."""
+    """The path to the object that has the attribute, such as `inner.`; empty for the optimizer itself."""
     attribute: str
     indexed: str
     """How the dict is indexed, such as `BY_WEIGHT`; empty for a whole attribute."""
@@ -106,7 +110,7 @@ def room_for(value: Any) -> int:
 
 
 def check_saved(saved: Any) -> Saved:
-    """Return what a vector had, if `OptimizerState.load` can take it. Raises ValueError."""
+    """Return an unpacked state if `OptimizerState.load` can take it. Raises ValueError otherwise."""
     match saved:
         case (dict() as state, dict() as changes) if "params" not in changes:
             entries = changes.get(ENTRIES, [])
@@ -145,7 +149,7 @@ class OptimizerState:
         self._groups = {name: group for group in optimizer.param_groups for name in self._names_in(group)}
         self._first_settings = {id(group): _settings(group) for group in optimizer.param_groups}
         self._holders: list[tuple[str, dict[str, Any], tuple[str, ...]]] = []
-        """The way to each object's attributes, or to a group of an inner optimizer, and the weights of that group."""
+        """The path to each object's attributes, or to a group of an inner optimizer, and the weights of that group."""
         self._held = {id(group) for group in optimizer.param_groups}
         self._add_holder("", optimizer, 0)
         self._first = {_place(entry): _fingerprint(entry.value) for entry in self._entries()}
@@ -161,13 +165,13 @@ class OptimizerState:
                 for name in islice(entry.weights or self._parameters, None if repeats else 1):
                     entries[name].append(entry.saved)
         in_groups = {id(group): self.changes_in(group) for group in self._optimizer.param_groups}
-        found = {}
+        by_parameter = {}
         for name, parameter in self._parameters.items():
             changes = dict(in_groups.get(id(self._groups.get(name)), {}))
             if entries[name]:
                 changes[ENTRIES] = sorted(entries[name], key=lambda saved: repr(saved[:4]))
-            found[name] = (dict(self._optimizer.state.get(parameter, {})), changes)
-        return found
+            by_parameter[name] = (dict(self._optimizer.state.get(parameter, {})), changes)
+        return by_parameter
 
     def changes_in(self, group: Group) -> Group:
         """Return the settings of a group that the optimizer has changed."""
@@ -178,8 +182,8 @@ class OptimizerState:
         """Yield the entries that are new or have changed; with `or_large` also those that are too large to tell."""
         for entry in self._entries():
             place = _place(entry)
-            now = _fingerprint(entry.value)
-            if place not in self._first or now != self._first[place] or (or_large and now is None):
+            fingerprint = _fingerprint(entry.value)
+            if place not in self._first or fingerprint != self._first[place] or (or_large and fingerprint is None):
                 yield entry
 
     def load(self, name: str, saved: Saved) -> None:
@@ -192,6 +196,7 @@ class OptimizerState:
         for holder, attribute, indexed, key, value in changes.get(ENTRIES, ()):
             attributes = self._attributes(holder, name)
             present = attributes.get(attribute)
+            # A saved value never replaces a method, a helper or the optimizer's lists of parameters.
             if callable(present) or id(present) in self._held or attribute in ("params", "param_groups"):
                 continue
             if isinstance(value, dict):
@@ -207,29 +212,33 @@ class OptimizerState:
             attributes[attribute][keys[indexed]] = value
 
     def _attributes(self, holder: str, name: str) -> dict[str, Any]:
-        """The optimizer's source may have changed since its state was saved, so that the holder is gone."""
-        for way, attributes, weights in self._holders:
-            if way == holder and (not weights or name in weights):
+        """Return the attributes of the holder at this path, for a parameter.
+
+        If the optimizer's source has changed since its state was saved, the holder may be gone. The dict is then empty.
+        """
+        for path, attributes, weights in self._holders:
+            if path == holder and (not weights or name in weights):
                 return attributes
         return {}
 
     def _names_in(self, group: Group) -> tuple[str, ...]:
         return tuple(self._names[id(member)] for member in group["params"] if id(member) in self._names)
 
-    def _add_holder(self, way: str, holder: object, depth: int) -> None:
+    def _add_holder(self, path: str, holder: object, depth: int) -> None:
+        """Register an object, its parameter groups and, recursively, its helpers as holders."""
         self._held.add(id(holder))
-        self._holders.append((way, vars(holder), ()))
+        self._holders.append((path, vars(holder), ()))
         for number, group in enumerate(holder.param_groups if isinstance(holder, Optimizer) else ()):
             if id(group) not in self._held:
                 self._held.add(id(group))
                 weights = self._names_in(group)
-                self._holders.append((f"{way}param_groups[{'' if weights else number}].", group, weights))
+                self._holders.append((f"{path}param_groups[{'' if weights else number}].", group, weights))
         if depth == MAX_DEPTH:
             return
         for attribute, value in vars(holder).items():
             for index, member in _members(value):
                 if id(member) not in self._held and self._is_helper(member):
-                    self._add_holder(f"{way}{attribute}{index}.", member, depth + 1)
+                    self._add_holder(f"{path}{attribute}{index}.", member, depth + 1)
 
     def _is_helper(self, value: object) -> bool:
         """Whether an object is a part of the optimizer, unlike a logger or a model that it only refers to."""
@@ -240,10 +249,13 @@ class OptimizerState:
         return is_own or isinstance(value, Optimizer | LRScheduler)
 
     def _entries(self) -> Iterator[Entry]:
-        storages = {id(storage): storage for storage in (one.untyped_storage() for one in self._parameters.values())}
+        """Yield every attribute of the holders that may be state. A dict gives one entry for each item."""
+        storages = {
+            id(storage): storage for storage in (parameter.untyped_storage() for parameter in self._parameters.values())
+        }
 
         def is_state(value: Any) -> bool:
-            """A reference to a weight or to a helper is none: the new optimizer has its own."""
+            """Whether a value is state. A reference to a weight or a helper is not: the new optimizer has its own."""
             for leaf in tree_leaves(value):
                 if id(leaf) in self._held or callable(leaf):
                     return False
@@ -251,16 +263,18 @@ class OptimizerState:
                     return False
             return True
 
-        for way, attributes, weights in self._holders:
+        for path, attributes, weights in self._holders:
             for attribute, value in attributes.items():
                 if attribute in ("params", "param_names", "param_groups"):
                     continue
-                whole = Entry(way, attribute, "", None, value, weights)
-                for entry in self._items(whole) if isinstance(value, dict) else [whole]:
+                whole = Entry(path, attribute, "", None, value, weights)
+                entries = self._items(whole) if isinstance(value, dict) else [whole]
+                for entry in entries:
                     if is_state(entry.value):
                         yield entry
 
     def _items(self, whole: Entry) -> Iterator[Entry]:
+        """Split a dict into entries, each of which notes whether its key is a weight, an id, a name or plain."""
         for key, value in whole.value.items():
             if id(key) in self._names:
                 if whole.value is not self._optimizer.state:
@@ -317,11 +331,11 @@ def _fingerprint(value: Any, most: float = COMPARED_ELEMENTS) -> Any:
 
 def _settings(group: Group) -> Group:
     """Return the entries of a group that can be saved, in a form that compares by value. The schedule sets `lr`."""
-    found = {}
+    settings = {}
     for key in sorted(group.keys() - {"params", "param_names", "lr"}):
         if can_save(group[key]):  # unlike a function, which the constructor sets again
-            found[key] = _fingerprint(group[key], most=math.inf)
-    return found
+            settings[key] = _fingerprint(group[key], most=math.inf)
+    return settings
 
 
 def _on_device(values: dict[str, Any], device: torch.device) -> dict[str, Any]:

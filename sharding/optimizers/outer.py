@@ -1,4 +1,8 @@
-"""The outer step of local steps (DiLoCo), which moves the weights with which a round began."""
+"""The outer step of local steps (DiLoCo), which moves the weights with which a round began.
+
+The difference between those weights and the replicas' mean takes the place of a gradient. Every replica takes the same
+step with it, so the result must have the same bits on all devices.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def outer_step(weights: Tensor, velocity: Tensor, difference: Tensor, lr: float,
     """Take a step of SGD with Nesterov's momentum, in torch's form, in place. Each operation rounds once.
 
     Args:
-        weights: with which the round began.
+        weights: the weights with which the round began.
         velocity: the momentum buffer.
         difference: those weights minus the mean of the replicas' weights; it takes the place of the gradient.
         lr: the outer learning rate.
@@ -58,6 +62,7 @@ def custom_outer_step(
     Both functions return whole tensors, as in `outer_step`. The caller writes each result to the weights. After a short
     round it lies between the optimizer's result and the plain mean of the replicas. A collective call.
     """
+    # 1 after a round of full length, and less after a short one.
     part = fullness(averaging, length)
     stepped = weights if part == 1 else lambda name: weights(name).clone()
     updates.step(stepped, lambda name: difference(name).clone(), averaging.outer_lr)

@@ -25,6 +25,7 @@ TEXT_ROOM = 512
 
 
 def _as_values(tensor: Tensor) -> Tensor:
+    """Return a tensor as flat fp32 values. Any other dtype is stored as two bytes in each value."""
     flat = tensor.detach().reshape(-1).contiguous()
     if flat.dtype == torch.float32:
         return flat
@@ -33,6 +34,7 @@ def _as_values(tensor: Tensor) -> Tensor:
 
 
 def _values_of(count: int, dtype: torch.dtype) -> int:
+    """Return how many fp32 values `count` elements of a dtype take."""
     return count if dtype == torch.float32 else -(-count * dtype.itemsize // 2)
 
 
@@ -121,7 +123,7 @@ def pack(state: Any, length: int | None = None) -> Tensor:
     """
     tensors: list[Tensor] = []
     text = json.dumps(outline(state, tensors), separators=(",", ":")).encode()
-    if len(text) >= 1 << 24:
+    if len(text) >= 1 << 24:  # the length is stored as one fp32 value
         raise OverflowError("its state has more plain values than a vector can count")
     pieces = [torch.tensor([float(len(text))]), torch.frombuffer(bytearray(text), dtype=torch.uint8), *tensors]
     needed = sum(_values_of(piece.numel(), piece.dtype) for piece in pieces)
@@ -130,10 +132,10 @@ def pack(state: Any, length: int | None = None) -> Tensor:
     if needed > length:
         raise OverflowError(f"its state has grown to {needed:,} values, and there is room for {length:,}")
     vector = torch.zeros(length)
-    at = 0
+    offset = 0
     for values in map(_as_values, pieces):
-        vector[at : at + len(values)] = values
-        at += len(values)
+        vector[offset : offset + len(values)] = values
+        offset += len(values)
     return vector
 
 

@@ -1,7 +1,7 @@
 """Updates of SGD, AdamW and Muon that have the same bits on all machines.
 
 torch's own optimizers use `lerp`, `addcmul`, `addcdiv` and `add(alpha=...)`. Their kernels multiply and add in one
-rounding or in two, depending on the processor, the size of the tensor and the build. These use only operations that
+rounding or in two, depending on the CPU, the size of the tensor and the build. These use only operations that
 IEEE 754 rounds correctly, one at a time: addition, multiplication, division and square root. Factors are computed in
 float64. So replicas on dissimilar machines, which apply the same averaged gradient, keep equal parameters.
 """
@@ -100,14 +100,14 @@ def update_elements(
 ) -> None:
     """Update a parameter, or a part of it, and its state with `scale` times a gradient, which is only read.
 
-    All operations of a chunk work in the processor's cache, so each element passes the memory's bus once.
+    All operations of a chunk work in the CPU's cache, so each element passes the memory's bus once.
     """
-    flat = [one.detach().view(-1) for one in (parameter, gradient, *state)]
+    flat = [tensor.detach().view(-1) for tensor in (parameter, gradient, *state)]
     if not parameter.is_cpu:
         _update_chunks(rule, factors, scale, flat, CHUNK["cuda"])
         return
 
-    kernels = host_kernels(parameter) if all(one.dtype is torch.float32 for one in flat) else None
+    kernels = host_kernels(parameter) if all(tensor.dtype is torch.float32 for tensor in flat) else None
 
     def update(arrays: Sequence[Values]) -> None:
         if kernels is not None and rule.update_compiled(kernels, factors, scale, arrays):
@@ -115,21 +115,22 @@ def update_elements(
         with np.errstate(all="ignore"):  # as torch
             _update_chunks(rule, factors, scale, arrays, CHUNK["cpu"])
 
-    whole = [one.numpy() for one in flat]
+    whole = [tensor.numpy() for tensor in flat]
     parts = min(threads, parameter.numel() // PER_THREAD)
     if parts <= 1:
         update(whole)
         return
     with ThreadPoolExecutor(parts) as pool:
-        list(pool.map(update, zip(*(np.array_split(one, parts) for one in whole), strict=True)))
+        list(pool.map(update, zip(*(np.array_split(array, parts) for array in whole), strict=True)))
 
 
 def _update_chunks(rule: UpdateRule, factors: Sequence[float], scale: float, flat: Sequence[Values], size: int) -> None:
+    """Apply a rule chunk by chunk, with two reused buffers: one for the scaled gradient, and one for the rule."""
     library = _library(flat[0])
     buffers = [library.empty_like(flat[0][:size]) for _ in range(2)]
     for begin in range(0, len(flat[0]), size):
-        parameter, gradient, *state = (one[begin : begin + size] for one in flat)
-        scaled, spare = (one[: len(parameter)] for one in buffers)
+        parameter, gradient, *state = (values[begin : begin + size] for values in flat)
+        scaled, spare = (values[: len(parameter)] for values in buffers)
         if scale != 1 or rule.writes_gradient:
             gradient = library.multiply(gradient, scale, out=scaled)
         rule.update(parameter, gradient, spare, *state, *factors)
@@ -140,17 +141,17 @@ def _library(values: Values) -> Any:
 
 
 def chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
-    """Yield views of the same elements of all tensors."""
+    """Yield the tensors chunk by chunk: a list with a view of the same elements of each."""
     flat = [tensor.view(-1) for tensor in tensors]
     size = CHUNK.get(flat[0].device.type, CHUNK["cuda"])
     for begin in range(0, len(flat[0]), size):
-        yield [one[begin : begin + size] for one in flat]
+        yield [values[begin : begin + size] for values in flat]
 
 
 def square_root(tensor: Values, out: Values = None) -> Values:
     """Return the correctly rounded square root of each element.
 
-    On a CPU, torch calls MKL, whose last bit can differ from run to run; numpy uses the processor's instruction.
+    On a CPU, torch calls MKL, whose last bit can differ from run to run; numpy uses the CPU's instruction.
     """
     if isinstance(tensor, Tensor) and tensor.is_cpu:
         return torch.from_numpy(np.sqrt(tensor.numpy(), out=None if out is None else out.numpy()))
@@ -195,6 +196,7 @@ class AdamW(UpdateRule):
         step = float(state.get("step", 0.0)) + 1.0
         state["step"] = torch.tensor(step)
         beta1, beta2 = group["betas"]
+        # `rate` and `scale` have the bias corrections of the two moments. The last factor, `kept`, is the weight decay.
         rate = group["lr"] / (1.0 - beta1**step)
         scale = 1.0 / math.sqrt(1.0 - beta2**step)
         return beta1, beta2, rate, scale, group["eps"], 1.0 - group["lr"] * group["weight_decay"]

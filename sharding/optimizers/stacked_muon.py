@@ -1,4 +1,4 @@
-"""Muon's updates from plain products, for trainings whose bits need not equal those of another machine.
+"""Muon's updates from plain matmuls, for trainings whose bits need not equal those of another machine.
 
 Matrices of one shape are orthogonalised together, which is many times as fast for small ones.
 """

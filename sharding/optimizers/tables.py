@@ -1,9 +1,10 @@
-"""Finds the parameters that have the shape of a matrix, but are no weights, for `optimizer.tables`.
+"""Finds the *tables* for `optimizer.tables`: parameters that have the shape of a matrix, but are no weights.
 
 Examples are the biases of all experts in one tensor, the gains of one norm for each head, and Mamba's `A_log`. Like
 vectors, they have no weight decay, and Muon does not update them.
 
-The few hundred architectures of transformers name them alike. A custom block may name them anyhow, so it is watched.
+The few hundred architectures of transformers name them alike. A custom block may use any names, so it is also run
+once: a parameter that only meets the activations element by element is a table.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ aten = torch.ops.aten
 OF_A_TABLE = re.compile(
     r"bias(es)?|sinks?|\w*norms?|ln|scales?|gains?|gammas?|betas?|alphas?|lambdas?|log|decay|slopes?|temperatures?"
 )
-"""The words by which a parameter, or the module that has it, is called one."""
+"""The words in a name that mark a parameter as a table."""
 OF_A_WEIGHT = ("weight", "weights", "proj", "kernel", "matrix")
 LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.RNNBase)
 """Their matrices are weights, whatever they are called."""
@@ -42,19 +43,19 @@ TRIED_TOKENS = 16
 
 
 def find_tables(model: ModelConfig, seq_len: int) -> list[str]:
-    """Return their names, with `ANY_LAYER` in place of `layers.N.`. Raises PartError."""
-    found: list[str] = []
+    """Return the names of the model's tables, with `ANY_LAYER` in place of `layers.N.`. Raises PartError."""
+    names: list[str] = []
     if generic := model.generic:
-        found += _described((*generic.first, *generic.last), generic.unreached)
-        found += (ANY_LAYER + name for kind in generic.kinds for name in _described(kind.tensors, generic.unreached))
+        names += _described((*generic.first, *generic.last), generic.unreached)
+        names += (ANY_LAYER + name for kind in generic.kinds for name in _described(kind.tensors, generic.unreached))
     if custom := model.custom:
         tokens = TRIED_TOKENS if custom.takes_any_length else seq_len
         for kind in range(len(custom.kinds)):
-            found += (ANY_LAYER + name for name in _of_block(model, custom.layers.index(kind), tokens))
+            names += (ANY_LAYER + name for name in _of_block(model, custom.layers.index(kind), tokens))
     if model.ends:
         for side, module in both_ends(model, 0).items():
-            found += (f"boundaries.*.{side}.{name}" for name in _declared(module))
-    return sorted(set(found))
+            names += (f"boundaries.*.{side}.{name}" for name in _declared(module))
+    return sorted(set(names))
 
 
 def is_named_as_table(name: str, others: Collection[str]) -> bool:
@@ -74,12 +75,15 @@ def _words(part: str) -> list[str]:
 
 
 def _described(tensors: Sequence[TensorSpec], unreached: Sequence[str]) -> Iterator[str]:
-    """What no gradient reaches counts as a table, too: weight decay would only wear it away."""
+    """Yield the tables among the tensors of a transformers architecture.
+
+    What no gradient reaches counts as a table, too: weight decay would only wear it away.
+    """
     paths = [tensor.path for tensor in tensors]
     for tensor in tensors:
-        is_open = tensor.role not in (Role.LINEAR, Role.EXPERTS) and has_matrix_shape(tensor.held_shape)
+        may_be_table = tensor.role not in (Role.LINEAR, Role.EXPERTS) and has_matrix_shape(tensor.held_shape)
         is_unreached = any(f"{tensor.path}.".startswith(f"{module}.") for module in unreached)
-        if is_unreached or (is_open and is_named_as_table(tensor.path, paths)):
+        if is_unreached or (may_be_table and is_named_as_table(tensor.path, paths)):
             yield tensor.name()
 
 
@@ -96,6 +100,7 @@ def _declared(module: nn.Module) -> Iterator[str]:
 
 
 def _of_block(model: ModelConfig, layer: int, tokens: int) -> list[str]:
+    """Return a custom block's tables: those that it declares, and those that a trial pass uses only elementwise."""
     with torch.device("meta"):
         block = new_block(model, layer)
     declared = list(_declared(block))
@@ -111,7 +116,7 @@ def _of_block(model: ModelConfig, layer: int, tokens: int) -> list[str]:
     block._apply(lambda tensor: torch.full((), STAND_IN, dtype=tensor.dtype).expand(tensor.shape))  # type: ignore[no-untyped-call]
     x_BTD = torch.ones(1, tokens, model.hidden_size)
     uses = _Uses({name: block.get_parameter(name) for name in unclear}, x_BTD)
-    with contextlib.suppress(Exception):  # it may not bear these values, and then only the names tell
+    with contextlib.suppress(Exception):  # the block may fail on these values; then only the names decide
         with torch.no_grad(), uses:
             block(x_BTD, **mask_argument(takes_text_mask(block), x_BTD))
         return declared + [name for name in unclear if name in uses.elementwise - uses.otherwise]
@@ -133,11 +138,11 @@ class _Uses(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         operation = func.overloadpacket
-        tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, Tensor)]
+        tensors = [tensor for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, Tensor)]
         if operation in LOOK_UPS:  # the rows that a router has chosen are still the parameter's
             tensors = tensors[:1]
         sources = self._of(tensors)
-        has_input = any(self._sources.get(one, ()) is None for one in tensors)
+        has_input = any(self._sources.get(tensor, ()) is None for tensor in tensors)
         if (first := PRODUCTS.get(operation)) is not None:
             left, right = args[first : first + 2]
             result = left.new_full((*left.shape[:-1], *right.shape[max(1, right.ndim - 1) :]), STAND_IN)
@@ -149,10 +154,10 @@ class _Uses(TorchDispatchMode):
             is_elementwise = torch.Tag.pointwise in func.tags or operation in ELEMENTWISE or is_attention
         if has_input:
             (self.elementwise if is_elementwise else self.otherwise).update(sources)
-        for one in tree_leaves(result):
-            if isinstance(one, Tensor):
-                self._sources[one] = None if has_input else sources
+        for tensor in tree_leaves(result):
+            if isinstance(tensor, Tensor):
+                self._sources[tensor] = None if has_input else sources
         return result
 
     def _of(self, tensors: Sequence[Tensor]) -> set[str]:
-        return {name for one in tensors for name in self._sources.get(one) or ()}
+        return {name for tensor in tensors for name in self._sources.get(tensor) or ()}

@@ -18,7 +18,7 @@ gives this value, and whatever does not look for it reads zero."""
 
 
 def typical_square(gradient: Tensor, scale: float = 1.0) -> float:
-    """Return the mean square of a scaled gradient, as a power of two: devices sum in different orders.
+    """Return the mean square of a scaled gradient, rounded to a power of two, since devices sum in different orders.
 
     It is summed in blocks, because torch copies a tensor in order to reduce it in a wider type.
     """
@@ -37,7 +37,7 @@ def second_moment_from(gradient: Tensor, beta2: float, count: float, least: floa
     Args:
         gradient: fp32.
         beta2: AdamW's.
-        count: of the updates before this one.
+        count: the number of updates before this one.
         least: the `typical_square` of the whole parameter, if `gradient` is only a part of it.
     """
     least = typical_square(gradient) if least is None else least

@@ -16,7 +16,10 @@ def fixed_signs(rows: int, columns: int, device: torch.device) -> Tensor:
 
 
 def _table_rows(rows: int) -> int:
-    """The first rows of a table do not depend on its length, so trimmed microbatches can share a few tables."""
+    """Round up to a power of two, so that trimmed microbatches share a few cached tables.
+
+    The first rows of a table do not depend on its length.
+    """
     return 1 << (rows - 1).bit_length()
 
 

@@ -9,7 +9,7 @@ from itertools import pairwise
 from statistics import NormalDist
 
 ROUNDS = 200
-"""The number of rounds of the alternation between thresholds and levels. It begins close to its end."""
+"""The iterations that alternate between thresholds and levels. The first guess is already close to the result."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,9 @@
-"""The size of what `transform` learns. Does not import torch."""
+"""The size of what `transform` learns. Does not import torch.
+
+The codec `transform` learns a *table* that predicts a token's channels from token ids, and a *basis* in which it rounds
+what is left. It learns from sums that travel with the gradient. Plans and layouts need only their sizes. `kept` is the
+number of channels that are sent.
+"""
 
 from __future__ import annotations
 
