@@ -12,7 +12,7 @@ from typing import Literal
 
 from pydantic import TypeAdapter
 
-from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.storage.atomic_file import atomic_write
 
 AGREED = "agreed.json"

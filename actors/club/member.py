@@ -16,7 +16,8 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
 from actors.steps.club.absent_labs import AwaitedLabs, lab_names
-from actors.steps.consensus.membership_messages import ChangeOrder, ChangeSettings
+from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import events
 from actors.steps.shared.policies import ChangePolicy

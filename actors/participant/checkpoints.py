@@ -27,9 +27,9 @@ from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects, events
 from actors.steps.shared.best_step_rules import best_in_manifest
+from actors.steps.shared.held_layers import holdings_of
 from actors.steps.shared.named_manifests import known_manifests
 from actors.steps.shared.remembered_losses import losses_in_manifest
-from actors.steps.shared.stage_assignment import holdings_of
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep

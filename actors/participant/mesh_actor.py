@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from actors.interface.status import MeshStatus, PollAnswer
     from actors.shards.memory_fit import FreeMemory
     from actors.shards.shard_room import HeadStart
+    from actors.steps.consensus.change_order import ChangeOrder
     from actors.steps.consensus.evidence import Pardon
-    from actors.steps.consensus.membership_messages import ChangeOrder
     from actors.steps.consensus.proof import ProvenDecision
 
 MAX_CALLS = 64

@@ -52,16 +52,11 @@ from actors.run_events.participant import ProcessRestarted, StageRequested, Stag
 from actors.run_events.storage import VoteCopied
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.evidence import Pardon
-from actors.steps.consensus.membership_messages import (
-    ChangeOrder,
-    ChangeSettings,
-    GrantPardon,
-    RemoveVoters,
-    removal_text,
-)
+from actors.steps.consensus.membership_messages import ChangeSettings, GrantPardon, RemoveVoters, removal_text
 from actors.steps.consensus.schema import Message
 from actors.steps.protocol import StepProtocol
 from actors.steps.recovery.transfer_messages import TransferKind, transfer_kind

@@ -30,7 +30,8 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.protocol import StepProtocol
-from actors.steps.shared.stage_assignment import group_of, holdings_of, largest_share, without_stand_in
+from actors.steps.shared.held_layers import group_of, holdings_of, largest_share
+from actors.steps.shared.stage_assignment import without_stand_in
 from actors.steps.shared.steering_rules import why_not_steerable
 from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.values import LinkState

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from actors.interface.seal_terms import share_limit
 from actors.steps.consensus.decision import Decision, NamedManifest
-from actors.steps.shared.stage_assignment import refusal
+from actors.steps.shared.held_layers import refusal
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings
 from checkpoint.format.seal import SealTerms

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from actors.interface.seal_terms import share_limit
 from actors.participant.packed_decisions import unpacked
-from actors.steps.shared.stage_assignment import group_of, holdings_of
+from actors.steps.shared.held_layers import group_of, holdings_of
 from checkpoint import mailbox
 from checkpoint.format.errors import DamagedError, NoCheckpointError, StoreError
 from checkpoint.format.holdings import Holdings

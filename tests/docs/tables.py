@@ -17,7 +17,7 @@ LIMITS = {
         "peers in the same and adjacent stages, for direct links": "actors/steps/shared/endpoints.py:MAX_PEERS",
         "rollbacks, until a resume": "actors/steps/consensus/timeline.py:MAX_ROLLBACKS",
         "timelines": "checkpoint/format/names.py:MAX_TIMELINE",
-        "changes by `tessera set`, until a resume": "actors/steps/consensus/membership_messages.py:MAX_CHANGES",
+        "changes by `tessera set`, until a resume": "actors/steps/consensus/change_order.py:MAX_CHANGES",
     },
     "sites": {
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",

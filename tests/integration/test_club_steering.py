@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.club.agreed_file import Agreed, note_requested
-from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.storage.store import Store
 from orchestrator.testing.stub_crypto import StubCrypto

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load

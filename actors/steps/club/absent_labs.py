@@ -10,11 +10,11 @@ from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.leader_messages import LabsAwaited
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.recovery.lost_stage import ReturningStages, all_reports
+from actors.steps.recovery.returning_stages import ReturningStages, all_reports
 from actors.steps.recovery.rollback import NoRollback, lost_stages, snapshot_rollback
+from actors.steps.shared.held_layers import group_of
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
-from actors.steps.shared.stage_assignment import group_of
 from actors.steps.shared.step_state import StepContext
 from sharding.train_config import LostStagePolicy
 

@@ -9,6 +9,7 @@ from actors.steps.member.interruption import Interruption
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.recovery.lost_stage import LostStageWatch
+from actors.steps.recovery.ordered_rollback import OrderedRollback
 from actors.steps.recovery.pause_snapshots import PauseSnapshots
 from actors.steps.rounds.led_slot import LedSlot
 from actors.steps.rounds.slot_halts import SlotHalts
@@ -53,6 +54,15 @@ def lost_stage_watch(context: StepContext) -> LostStageWatch | None:
     from actors.steps.club.absent_labs import ReturningLabs
 
     return ReturningLabs(context)
+
+
+def ordered_rollback(context: StepContext) -> OrderedRollback | None:
+    """Return what takes a club's run back to the checkpoint that its trustees have chosen."""
+    if not context.setup.hosted:
+        return None
+    from actors.steps.club.trustees_rollback import TrusteesRollback
+
+    return TrusteesRollback(context)
 
 
 def slot_halts(slot: LedSlot, saver: CheckpointSaver) -> SlotHalts | None:

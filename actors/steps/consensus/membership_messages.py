@@ -9,34 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.schema import AskingMessage, Message, SlotMessage
-
-# What the run's owner signs to change settings while the run trains.
-
-
-MAX_CHANGES = 512
-"""The roster has all changes of a run, so their number is limited. A resume begins with none."""
-MAX_SETTINGS_BYTES = 4096
-
-
-@dataclass(frozen=True)
-class ChangeOrder:
-    """Allows one decision to change settings. The voters choose the step."""
-
-    number: int
-    """How many of the owner's changes the run has decided before, so that no order can be used twice."""
-    settings: str
-    """See `Change`."""
-    signature: bytes = b""
-
-    def text(self, run_id: str, config_hash: str) -> bytes:
-        """Return the bytes that the owner signs. A resume changes the hash, so they count for one start of a run."""
-        return f"tessera/set/1\n{run_id}\n{config_hash}\n{self.number}\n{self.settings}".encode()
-
-
-# Requests to join the run, to get a stage and to leave, and the messages that end the run or change its voters.
 
 
 @dataclass(frozen=True)

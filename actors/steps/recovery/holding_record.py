@@ -10,9 +10,9 @@ from itertools import islice
 
 from actors.steps.shared.checkpoint_rules import has_store, is_guest
 from actors.steps.shared.effects import RecordHoldings
+from actors.steps.shared.held_layers import holdings_of
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part
-from actors.steps.shared.stage_assignment import holdings_of
 from actors.steps.shared.step_state import StepContext
 
 WRITERS = 3

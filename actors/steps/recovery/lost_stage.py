@@ -2,27 +2,25 @@
 
 The leader calls `apply_policy` while a stage has no worker. The stage is only *missing* while some member may still
 hold its parameters, and *lost* after that. `train.on_stage_lost` then ends the run, or has it return to snapshots or a
-checkpoint (`rollback.py`). `lost_stage_watch` picks the variant: `ReplacedStages` on a Ray cluster, whose driver starts
-newcomers, `ReturningStages` where machines are expected back, and otherwise `LostStageWatch`.
+checkpoint (`rollback.py`). `lost_stage_choice.py` picks the variant of `LostStageWatch` that suits a run.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from actors.run_events.planning import RollbackProposed
-from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, MemberReport
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback, replaces_stages
+from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback
 from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, has_takers, lost_stages, snapshot_rollback
 from actors.steps.shared.checkpoint_rules import others_have_store
 from actors.steps.shared.effects import ListCheckpoints
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
 from actors.steps.shared.step_state import StepContext
-from sharding.extensions import Hook
 from sharding.plan.steering import CHECKPOINT_INTERVAL
 from sharding.train_config import LostStagePolicy
 
@@ -200,85 +198,3 @@ class ReplacedStages(LostStageWatch):
         if empty := [stage for stage in missing if stage not in served]:
             return NoRollback(f"stage {', '.join(map(str, empty))} has no replica, and waits for another participant")
         return NoRollback(f"stage {', '.join(map(str, missing))} is being loaded")
-
-
-# The policy for lost stages in a club or among invited sites, where a missing stage is usually only switched off.
-
-
-class ReturningStages(LostStageWatch):
-    """Waits until each stage has a machine that knows what is on its disk, and then gives up the fewest steps."""
-
-    def apply_policy(
-        self, missing: Sequence[int], member_reports: MemberReports, admission_queue: AdmissionQueue
-    ) -> Decision | NoRollback:
-        """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
-        context = self._context
-        assigned = self._context.decision.assignments
-        if context.setup.train.on_stage_lost is LostStagePolicy.STOP:
-            return super().apply_policy(missing, member_reports, admission_queue)
-        reports = all_reports(member_reports, admission_queue)
-        stage_of = {peer: assigned[peer][-1] for peer in context.peers.reachable if peer in assigned}
-        if empty := sorted(set(missing) - set(stage_of.values())):
-            return NoRollback("; ".join(map(self._awaited, empty)))
-        starting = [peer for peer in stage_of if peer in reports and reports[peer].restoring]
-        if starting:
-            return NoRollback(f"{context.names(sorted(starting))} must first load a stage")
-        lost = lost_stages(context, member_reports, missing)
-        if awaited := sorted(set(missing) - set(lost)):
-            return NoRollback("; ".join(map(self._awaited, awaited)))
-        if any(
-            stage_of.get(peer) in lost and context.step in (report.commit, *report.snapshots)
-            for peer, report in reports.items()
-        ):
-            return NoRollback("a member that is back must first be admitted")
-        by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
-        if isinstance(by_snapshots, Decision) and self._is_best(by_snapshots, member_reports, admission_queue, lost):
-            return self._propose(by_snapshots, lost, member_reports, admission_queue)
-        return super().apply_policy(missing, member_reports, admission_queue)
-
-    def _patience_s(self) -> float:
-        context = self._context
-        are_back = all(peer in context.peers.reachable for peer in context.decision.assignments)
-        return 0.0 if are_back else super()._patience_s()
-
-    def _is_best(self, rollback: Decision, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int]) -> bool:
-        """Whether no checkpoint is later than these snapshots."""
-        context = self._context
-        if context.setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK:
-            return True
-        if (source := context.decision.resumed_from) is not None and source[1] == context.step:
-            failures = (
-                report.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for report in reports.reports.values()
-            )
-            if not any(failure and failure.damaged for failure in failures):  # members keep trying a store that fails
-                return False
-            if context.setup.checkpoint.keepers and context.saved.listed_at < self._since:
-                return False  # only a new listing shows which older checkpoint is whole
-        other = checkpoint_rollback(context, reports, queue, lost)
-        return isinstance(other, NoRollback) or other.step <= rollback.step
-
-    def _awaited(self, stage: int) -> str:
-        context = self._context
-        holders = [peer for peer, stages in context.decision.assignments.items() if stages[-1] == stage]
-        known = [peer for peer in holders if peer in context.peers.names or context.view.member(peer) is not None]
-        return f"stage {stage} waits for {' or '.join(sorted(map(context.name, known))) or 'a machine'}"
-
-
-_OTHER_WATCH: Hook[Callable[[StepContext], LostStageWatch | None]] = Hook(
-    "actors.steps", "step_hooks", "lost_stage_watch"
-)
-
-
-def lost_stage_watch(context: StepContext) -> LostStageWatch:
-    """Return the policy that suits a run."""
-    for make in _OTHER_WATCH.all():
-        if (watch := make(context)) is not None:
-            return watch
-    if context.awaits_stages:
-        return ReturningStages(context)
-    return ReplacedStages(context) if replaces_stages(context) else LostStageWatch(context)
-
-
-def all_reports(member_reports: MemberReports, admission_queue: AdmissionQueue) -> dict[str, MemberReport]:
-    """Return what members and joiners have reported, by peer id."""
-    return member_reports.reports | {peer: join.report for peer, join in admission_queue.joiners.items()}

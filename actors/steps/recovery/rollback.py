@@ -1,8 +1,7 @@
 """Builds the decision by which a run returns to an earlier commit.
 
-The leader calls `snapshot_rollback` or `checkpoint_rollback` when a stage is lost, `after_spike` after a loss spike,
-`without_bad_microbatch` to skip samples, and `OrderedRollback` when a club's trustees have ordered a return. Without a
-possible rollback they return None, or a `NoRollback` with the reason.
+The leader calls `snapshot_rollback` or `checkpoint_rollback` when a stage is lost. Without a possible rollback they
+return a `NoRollback` with the reason. Returns for other causes, such as in `sample_skips.py`, build on `rollback_to`.
 
 `agreed_rollback` is for replicas with different parameters and no majority: they repeat the steps since they last
 agreed. The hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again,
@@ -11,14 +10,11 @@ the optimizer state in that snapshot may be damaged already, so each further att
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from actors.migrations.levels import LAST_LEVEL
-from actors.run_events.steering import ChosenCheckpointMissing, LossSpiked
-from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
@@ -28,16 +24,14 @@ from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.shared.best_step_rules import best_after_rollback
 from actors.steps.shared.checkpoint_rules import is_guest, without_store
-from actors.steps.shared.effects import ListCheckpoints
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.named_manifests import known_manifests, manifests_to_name
-from actors.steps.shared.remembered_losses import spike_in
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
 from actors.steps.shared.stage_assignment import may_hold
-from actors.steps.shared.steering_rules import changes_at, is_valid, may_skip, ordered_change, samples_until
+from actors.steps.shared.steering_rules import changes_at
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import new_member, with_voters
-from sharding.plan.steering import CHECKPOINT_INTERVAL, Change
+from sharding.plan.steering import CHECKPOINT_INTERVAL
 
 LIAR_INTERVALS = 10
 """If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a
@@ -262,19 +256,19 @@ def _rollback(
             if join.name not in names:
                 members[peer] = new_member(context, peer, join)
                 names.add(join.name)
-    decision = _rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
-    if not _is_allowed(context, decision):
+    decision = rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+    if not can_remember(context, decision):
         count = len(context.decision.rollbacks)
         return NoRollback(f"its decisions have no room for more than {count:,} rollbacks. Resume it from a checkpoint")
     return decision
 
 
-def _is_allowed(context: StepContext, rollback: Decision) -> bool:
+def can_remember(context: StepContext, rollback: Decision) -> bool:
     """Whether the run can remember another rollback."""
     return len(rollback.rollbacks) <= MAX_ROLLBACKS and context.shape.has_room(rollback)
 
 
-def _rollback_to(
+def rollback_to(
     context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
 ) -> Decision:
     """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
@@ -318,7 +312,7 @@ def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
 def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     """Return a rollback to the newest untried snapshot, or else to a checkpoint if the policy allows; or None."""
     rollback = _untried(context, reports)
-    return rollback if rollback is not None and _is_allowed(context, rollback) else None
+    return rollback if rollback is not None and can_remember(context, rollback) else None
 
 
 def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
@@ -328,12 +322,12 @@ def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Deci
     before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])
     common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
     if usable := [commit for commit in common if setup.first_commit <= commit < before]:
-        return _rollback_to(context, context.view.members, max(usable), None)
+        return rollback_to(context, context.view.members, max(usable), None)
     if context.view.tolerated:  # a liar may have announced a checkpoint that does not exist
         return None
     checkpoint = context.saved.newest_checkpoint
     if returns_to_checkpoints(setup) and context.may_exist(checkpoint) and checkpoint[1] < before:
-        return _rollback_to(context, context.view.members, checkpoint[1], checkpoint)
+        return rollback_to(context, context.view.members, checkpoint[1], checkpoint)
     return None
 
 
@@ -346,93 +340,3 @@ def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCo
     ]
     holders = Counter(commit for commits in kept for commit in commits)
     return {commit for commit, count in holders.items() if count >= min(len(kept), context.view.tolerated + 1)}
-
-
-# What a leader proposes in place of a commit whose loss has spiked. Pure functions.
-#
-# The cause may lie in the updates before the spike. So the run returns to its last checkpoint, and skips all samples
-# from there to the end of this round, as PaLM's did (arXiv 2204.02311). Without a checkpoint, it only skips this
-# round's.
-
-
-def after_spike(context: StepContext, record: CommitRecord | None) -> Decision | None:
-    """Return the decision that gives up the round with this record; None if it is to be committed."""
-    if record is None or (spike := spike_in(context, record)) is None:
-        return None
-    checkpoint = _last_checkpoint(context)
-    commit = context.step if checkpoint is None else checkpoint[1]
-    rollback = _rollback_to(context, context.view.members, commit, checkpoint)
-    if not (may_skip(context) and _is_allowed(context, rollback)):
-        return None
-    skip = Change(commit, skipped=samples_until(context, commit, record.commit))
-    context.notify(LossSpiked(context.step, *spike))
-    return replace(rollback, changes=(*rollback.changes, skip))
-
-
-def without_bad_microbatch(context: StepContext) -> Decision | None:
-    """Return the decision that begins the round again without a microbatch that is not finite; None if it has none."""
-    if context.faults.skip is None:
-        return None
-    again = _rollback_to(context, context.view.members, context.step, None)
-    again = replace(again, changes=(*again.changes, context.faults.skip))
-    if not _is_allowed(context, again):
-        context.fail("the run's decisions have no room for another skip of samples. Resume it from a checkpoint")
-        return None
-    return again
-
-
-def _last_checkpoint(context: StepContext) -> tuple[int, int] | None:
-    """Return the checkpoint to load; None if there is none, or the replicas hold its commit anyway."""
-    setup = context.setup
-    place = context.saved.newest_checkpoint
-    if not context.may_exist(place) or (setup.checkpoint.is_sealed and place not in known_manifests(context)):
-        place = (setup.resumed_timeline, setup.first_commit)
-    return place if place[0] >= 0 and place[1] < context.step else None
-
-
-# A rollback to the checkpoint that a club's trustees have chosen, as the leader of one slot proposes it.
-
-
-SEARCH_TIMEOUTS = 3.0
-"""Members that have just started need some time to exchange their manifests: this many minimum timeouts."""
-
-
-class OrderedRollback:
-    """Carries out `checkpoint.resume_commit` of a `tessera set`, also while a stage is missing."""
-
-    def __init__(self, context: StepContext) -> None:
-        self._context = context
-        self._since = math.inf
-        """When this leader has first seen the order."""
-        self._listed_at = -math.inf
-
-    def proposal(self, member_reports: MemberReports, admission_queue: AdmissionQueue) -> Decision | NoRollback | None:
-        """Return the decision that settles the order, or why there is none yet; None without such an order.
-
-        Orders are decided one after the other. So one whose checkpoint is gone is decided too, as a return to the step
-        under way. Otherwise it would block all later ones.
-        """
-        context = self._context
-        order = context.change_order
-        commit = None if order is None else context.setup.changes.commit_to_return_to(order)
-        if order is None or commit is None or not is_valid(context, order):
-            return None
-        self._since = min(self._since, context.now)
-        if context.now >= self._listed_at + context.setup.heartbeat_s:
-            self._listed_at = context.now
-            context.out.append(ListCheckpoints())
-        missing = member_reports.missing_stages()
-        result: Decision | NoRollback = NoRollback("the checkpoints are being listed")
-        if context.saved.listed_at >= self._since:
-            result = checkpoint_rollback(context, member_reports, admission_queue, missing, listed=True, commit=commit)
-        is_overdue = context.now >= self._since + SEARCH_TIMEOUTS * context.setup.min_timeout_s
-        if isinstance(result, NoRollback) and is_overdue and not missing:
-            staying = _rollback_to(context, context.view.members, context.step, None)
-            if not _is_allowed(context, staying):
-                return None
-            context.notify(ChosenCheckpointMissing(context.step, commit, result.reason))
-            result = staying
-        if isinstance(result, NoRollback):
-            context.timeouts.after(context.now, ("start",), context.setup.heartbeat_s, "")
-            return result
-        return replace(result, changes=(*result.changes, ordered_change(context, order, result.step)))

@@ -12,10 +12,8 @@ from dataclasses import replace
 
 from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate
-from actors.steps.recovery.rollback import (
-    after_spike,
-    agreed_rollback,
-)
+from actors.steps.recovery.rollback import agreed_rollback
+from actors.steps.recovery.sample_skips import after_spike
 from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.averages import AveragingOutcome
 from actors.steps.rounds.led_slot import LedSlot, PauseReason

@@ -20,10 +20,11 @@ from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, Strag
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink, is_rerouted
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
 from actors.steps.pipeline.member_reports import MAX_RESETS, MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.pipeline.stragglers import Segment, Straggler, StragglerWatch, segments
+from actors.steps.rounds.inherited_plan import merge_plans
 from actors.steps.rounds.planner import Key, RoundPlanner
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
@@ -78,7 +79,7 @@ class Planner(RoundPlanner):
 
     def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
         """Continue the last leader's plan from the members' reports; return the microbatches that were given up."""
-        return _merge_plans(self._context, self._context.trust.believed_plans(reports))
+        return merge_plans(self._context, self._context.trust.believed_plans(reports))
 
     def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
         """Begin to plan in a slot. The microbatches in `given_up` are no longer under way, and start again."""
@@ -436,55 +437,3 @@ class Planner(RoundPlanner):
             return ("",) * self._context.setup.stages
         interrupted = self._member_reports.counted.interrupted
         return tuple("" if peer in interrupted else peer for peer in before.credited)
-
-
-# The plan that a new leader continues, from the rows that members hold of it.
-
-
-def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> set[Key]:
-    """Adopt the newest route that any member knows of each microbatch. Return those that a member has given up.
-
-    Members may have followed different plans. A route that a later one has replaced still tells who may have counted
-    its microbatch, but the microbatch does not come back on it.
-    """
-    ours = (context.paxos.slot, context.paxos.promised)
-    # Only plans of earlier ballots count, since no plan of this leader could replace a later one.
-    earlier = {peer: report for peer, report in reports.items() if report.last_plan[:2] < ours}
-    newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
-    if newest is None:
-        return set()
-    if not context.cuts_orders:
-        context.adopt_plan(newest.last_plan, newest.routes)
-        return set()
-    # With cut orders, each member has only its own rows. A row begins with its plan's number, so the largest is the
-    # newest.
-    rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
-    for report in earlier.values():
-        for purpose, merged in rows.items():
-            theirs = _rows(report, purpose)
-            merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
-    size = context.setup.num_microbatches
-    stages = context.setup.stages
-    first = next(
-        (index for index, row in newest.routes.train.items() if not is_rerouted(row, stages)), newest.routes.first
-    )
-    train = {
-        index: row
-        for index, row in sorted(rows[Purpose.TRAIN].items())
-        if index // size == first // size or is_rerouted(row, stages)
-    }
-    number = max(newest.last_plan, context.plan.last_plan)
-    context.plan.last_plan = (0, 0, 0)  # `adopt_plan` takes only a plan that is newer
-    context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
-    return {
-        (purpose, index)
-        for (purpose, index), route in context.plan.routes.items()
-        for peer in (route.origin, *route.replicas)
-        if (held := earlier.get(peer)) is not None
-        and held.last_plan >= route.plan
-        and _rows(held, purpose).get(index) != rows[purpose][index]
-    }
-
-
-def _rows(report: MemberReport, purpose: Purpose) -> dict[int, tuple[int, ...]]:
-    return report.routes.train if purpose is Purpose.TRAIN else report.routes.validate

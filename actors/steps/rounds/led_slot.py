@@ -23,7 +23,8 @@ from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveragi
 from actors.steps.consensus.messages import Accept, Decided, Prepare
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.recovery.lost_stage import leaves_rollback_to_others, lost_stage_watch
+from actors.steps.recovery.lost_stage import leaves_rollback_to_others
+from actors.steps.recovery.lost_stage_choice import lost_stage_watch
 from actors.steps.recovery.view_change import awaits_save, next_view
 from actors.steps.rounds.averages import RoundAverages
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan

@@ -17,11 +17,9 @@ from actors.steps.consensus.messages import Promise
 from actors.steps.recovery.checkpoint_messages import Halted, Validated
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.recovery.deadlines import load_allowance_s
-from actors.steps.recovery.rollback import (
-    OrderedRollback,
-    lost_stages,
-    without_bad_microbatch,
-)
+from actors.steps.recovery.ordered_rollback import ordered_rollback
+from actors.steps.recovery.rollback import lost_stages
+from actors.steps.recovery.sample_skips import without_bad_microbatch
 from actors.steps.rounds.led_slot import LedSlot, PauseReason
 from actors.steps.rounds.phases import LeaderPhase, Phase
 from actors.steps.rounds.slot_halts import slot_halts
@@ -48,7 +46,7 @@ class BaseWorkPhase(Phase, ABC):
         self._saving_since = math.inf
         """When this leader began to wait for the checkpoint of `before_retry`."""
         self._halts = slot_halts(slot, saver)
-        self._ordered_rollback = OrderedRollback(slot.context)
+        self._ordered_rollback = ordered_rollback(slot.context)
 
     def enter(self) -> LeaderPhase:
         """Plan. A leader that gathers changes puts that off by one event, in which the commit is sent."""

@@ -19,10 +19,9 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.shared.carried_speeds import carried_speeds
+from actors.steps.shared.held_layers import group_of, layers_held
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.step_state import StepContext
-from checkpoint.format.holdings import Holdings
-from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import is_within
 
 Log = dict[str, tuple[int, ...]]
@@ -62,7 +61,7 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
         return False
     # Under false names a site could get all other stages, so it must not get the last of several reserved ones.
     if stage in decision.reserved and setup.checkpoint.is_sealed:
-        held = _layers_held(decision, model, group_of(decision, peer))
+        held = layers_held(decision, model, group_of(decision, peer))
         lacking = model.layers(decision.reserved) - held
         if len(decision.reserved) > 1 and lacking and lacking <= model.layers([stage]):
             return False
@@ -70,7 +69,7 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
         return False
     return setup.stages == 1 or all(
         stage in exempt_stages.get(holder, ())
-        or model.allows(_layers_held(decision, model, holder) | model.layers([stage]))
+        or model.allows(layers_held(decision, model, holder) | model.layers([stage]))
         for holder in {peer, group_of(decision, peer)}
     )
 
@@ -96,7 +95,7 @@ def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tu
     founding = replace(first, assignments=founders, tickets={}, groups=groups)
     model = setup.layers
     stages = {**founders, **founding.stages_by_group}
-    above = [holder for holder in sorted(stages) if not model.allows(_layers_held(founding, model, holder))]
+    above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
     return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
 
 
@@ -267,63 +266,3 @@ def pending(context: StepContext) -> list[str]:
     here = context.decision.assignments.keys() & context.peers.reachable - context.decision.liars_removed.keys()
     here -= set(context.decision.convicted)
     return [peer for peer in context.decision.assignments if context.view.member(peer) is None and peer in here]
-
-
-# Which layers a key or group has ever held by a decision, and whether it may have more. Pure functions.
-
-
-def group_of(decision: Decision, peer: str) -> str:
-    """Return who has one share of the model with a peer: its site or delegate, else its tickets' group, its ticket, or
-    the peer itself."""
-    return decision.group_by_peer.get(peer, peer)
-
-
-def holdings_of(decision: Decision, model: LayerShares) -> Holdings:
-    """Return what was held before this run, and all that it has assigned. A key takes its layers along into a group."""
-    holdings = Holdings(decision.held_before)
-    for peer, stages in decision.assignments.items():
-        holdings.add(peer, group_of(decision, peer), holdings.of(peer) | model.layers(stages))
-    return holdings
-
-
-def _layers_held(decision: Decision, model: LayerShares, *holders: str) -> frozenset[int]:
-    """Return what `holdings_of` has for these keys and groups, without the work for all others."""
-    by_key = decision.assignments
-    by_group = decision.stages_by_group
-    stages = {stage for holder in holders for stage in (*by_key.get(holder, ()), *by_group.get(holder, ()))}
-    return model.layers(stages) | decision.holdings_before.of(*holders)
-
-
-def largest_share(holdings: Holdings, model: LayerShares) -> tuple[float, str]:
-    """Return the largest share of the model that a group has ever held, and that group."""
-    return max(((model.share(holdings.of(group)), group) for group in holdings.groups), default=(0.0, ""))
-
-
-def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, layers: Iterable[int]) -> str:
-    """Why a peer must not be given the keys of these layers; empty if it may be.
-
-    The decision has to assign them to it now. Its key and its group each have to stay within the share, or to have held
-    these layers before. Unlike the run, this makes no exception for founders.
-
-    Args:
-        decision: a proven one.
-        model: with the layout of the decision's run.
-        known: what was held before the decision: by the checkpoint's manifest, and by the memory of the one who asks.
-        peer: who wants the layers.
-        layers: that it wants.
-    """
-    wanted = frozenset(layers)
-    group = group_of(decision, peer)
-    if decision.is_barred(peer):
-        return "the run has removed this participant, as it has lied or cheated"
-    if peer in decision.contributors:
-        return "a contributor gets its stage from replicas, and no keys"
-    if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):
-        return "the decision does not assign these layers to this participant"
-    assigned = holdings_of(decision, model)
-    for who, holders in (("this participant", (peer,)), (f"its group {group}", (peer, group))):
-        held = known.of(*holders) | assigned.of(*holders)
-        if not (model.allows(held) or wanted <= known.of(*holders)):
-            share = model.share(held)
-            return f"{who} would have held {share:.0%} of the model, more than layout.max_model_share={model.limit:g}"
-    return ""

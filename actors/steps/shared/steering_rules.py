@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import Change, moved_to
 

@@ -16,12 +16,13 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from actors.run_events.base import RunEvent
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.consensus.membership_messages import Abort, ChangeOrder
+from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.missed_decisions import History, answer
 from actors.steps.consensus.paxos import PaxosInstance

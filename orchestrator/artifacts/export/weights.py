@@ -225,9 +225,6 @@ def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, t
     return dataclasses.replace(frozen, pieces=pieces)
 
 
-# Gives parameters, and the config, the form that the files of a pretrained model have.
-
-
 def as_stored(parameters: Sequence[Weight], place: Stored) -> Weight:
     """Return the tensor of the files for one parameter, or for those of all experts. One is in memory at a time."""
     if not (place.terms or place.transposed or place.expert is not None):

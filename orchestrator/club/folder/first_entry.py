@@ -14,7 +14,7 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import NOTICE
 from actors.sealing.stored_proofs import StoredProof, view_prefix
-from actors.steps.shared.stage_assignment import group_of
+from actors.steps.shared.held_layers import group_of
 from checkpoint import mailbox
 from checkpoint.format.holdings import Holdings
 from checkpoint.sealing.admissions import Admissions, spans_of

@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypedDict
 from annotated_types import Interval
 from pydantic import TypeAdapter
 
-from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES
+from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import AllowScores, Intention, SetSettings
 from orchestrator.club.log.state import ClubState

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.decision import Decision
-from actors.steps.shared.stage_assignment import group_of
+from actors.steps.shared.held_layers import group_of
 from orchestrator.audit.shares.division import stage_costs
 from orchestrator.audit.verification.contributions import credited_tokens
 from orchestrator.config.shares import SharesConfig

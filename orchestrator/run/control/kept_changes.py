@@ -25,7 +25,7 @@ from pydantic import TypeAdapter
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.participant.storage.state_dir import state_folder
-from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.files import write_atomic

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from actors.interface.status import MeshStatus
-from actors.steps.consensus.membership_messages import MAX_SETTINGS_BYTES
+from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
 from orchestrator.config.checks import run_shape
 from orchestrator.config.custom_schedule import POINTS_OF_A_CHANGE, table_after
 from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run

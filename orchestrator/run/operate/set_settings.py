@@ -16,7 +16,7 @@ from functools import partial
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
-from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import has_reference
 from orchestrator.config.loading import from_yaml

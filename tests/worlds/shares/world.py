@@ -16,8 +16,8 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.recovery.chunking import ChunksInMemory
 from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
 from actors.steps.shared import effects, events
+from actors.steps.shared.held_layers import group_of, holdings_of
 from actors.steps.shared.setup import StepSetup
-from actors.steps.shared.stage_assignment import group_of, holdings_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of

@@ -17,8 +17,8 @@ from actors.steps.open_run.wire.messages import SumFault, SumsRefused
 from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk, TransferKind
 from actors.steps.rounds.led_slot import PauseReason
 from actors.steps.shared import effects
+from actors.steps.shared.held_layers import refusal
 from actors.steps.shared.shard_jobs import Tensors
-from actors.steps.shared.stage_assignment import refusal
 from checkpoint.format.holdings import Holdings
 from orchestrator.testing.home import Home
 from tests.worlds.strangers.forgeries import FORGED_LOSS, FORGED_REASON

@@ -9,8 +9,9 @@ from actors.membership.state.messages import Gossip
 from actors.membership.state.statements import Evidence as Failure
 from actors.membership.state.statements import FailureState
 from actors.steps.checks.messages import Accusation, PartAccusation
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.evidence import Evidence, PartFinding
-from actors.steps.consensus.membership_messages import Abort, ChangeOrder, ChangeSettings, RequestDenied
+from actors.steps.consensus.membership_messages import Abort, ChangeSettings, RequestDenied
 from actors.steps.consensus.messages import Accept, Accepted, Prepare
 from actors.steps.recovery.checkpoint_messages import StoreAccess
 from actors.steps.recovery.transfer_messages import StateRequest

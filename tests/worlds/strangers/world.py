@@ -14,8 +14,9 @@ from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
 from actors.open_run.shard_hooks import is_holder
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
+from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.membership_messages import ChangeOrder, RemoveVoters, removal_text
+from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.messages import Accepted
 from actors.steps.open_run.wire.messages import CodecSums, SumsRefused
 from actors.steps.shared import effects

@@ -8,15 +8,8 @@ import pytest
 
 from actors.run_events.shares import WishIgnored
 from actors.steps.recovery.admission_queue import StageDenial
-from actors.steps.shared.stage_assignment import (
-    founders_above_share,
-    groups_error,
-    holdings_of,
-    largest_share,
-    refusal,
-    stage_for,
-    within_share,
-)
+from actors.steps.shared.held_layers import holdings_of, largest_share, refusal
+from actors.steps.shared.stage_assignment import founders_above_share, groups_error, stage_for, within_share
 from checkpoint.format.holdings import Holding, Holdings
 from sharding.config import LayoutConfig
 from sharding.plan.layer_shares import LayerShares
