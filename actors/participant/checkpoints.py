@@ -1,4 +1,11 @@
-"""Whole checkpoints of the run: a participant lists those in the store, writes manifests, and deletes old ones."""
+"""Does a participant's work on whole checkpoints: lists those in the store, writes manifests, and deletes old ones.
+
+Shards write a checkpoint's *parts*, and each finished stage yields a *receipt* that describes its files. The step
+protocol then has a participant write the manifest from these receipts, which completes the checkpoint. In a run with
+*keepers*, there is no shared store: members copy the files among their own disks. A *holding* says which layers a
+member has held, and a *mark* records it in the store. A *sealed* checkpoint is encrypted, and trustees hold its
+keys.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +62,9 @@ from sharding.plan.steering import Steering
 log = logging.getLogger(__name__)
 
 CLEANERS = 3
-"""This many guests of each stage make room after a failed checkpoint. All other writers do: guests may lack the
-right."""
+"""This many guests of each stage clean the store after a failed checkpoint. Guests may lack the right to delete, so all
+writers that are not guests clean too.
+"""
 _POSITION_NOTES: Hook[Callable[[ParticipantSpec], dict[str, Any]]] = Hook(
     "actors", "participant_hooks", "position_notes"
 )
@@ -65,7 +73,7 @@ _POSITION_NOTES: Hook[Callable[[ParticipantSpec], dict[str, Any]]] = Hook(
 
 @dataclass(eq=False, repr=False)
 class RunCheckpoints:
-    """Calls to the store run in threads, beside the event loop."""
+    """Carries out the step protocol's effects on checkpoints. Calls to the store run in threads."""
 
     spec: ParticipantSpec
     """The participant, with the run's store."""
@@ -95,21 +103,25 @@ class RunCheckpoints:
             if isinstance(self.keeping, NodeKeeping):
                 self.tell(events.CheckpointsListed(await self.keeping.whole_checkpoints(), ()))
                 return
-            found = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
+            listing = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
             if (keeping := self.keeping) is not None:
-                usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
-                found = events.CheckpointsListed(usable, tuple(one for one in found.manifests if one[:2] in usable))
+                usable = tuple(place for place in listing.found if not keeping.is_given_up(CheckpointId(*place)))
+                listing = events.CheckpointsListed(
+                    usable, tuple(manifest for manifest in listing.manifests if manifest[:2] in usable)
+                )
             if self.sealed is not None and self.protocol.context.absence.announces_stored_checkpoints:
-                await self.sealed.announce_signed([one for one in found.manifests if not self._has_rival(*one)])
+                await self.sealed.announce_signed(
+                    [manifest for manifest in listing.manifests if not self._has_rival(*manifest)]
+                )
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
-        if keeping is not None and (awaited := keeping.awaited_manifest()) and awaited[:2] not in found.found:
-            found = events.CheckpointsListed((awaited[:2], *found.found), (awaited, *found.manifests))
-        self.tell(found)
+        if keeping is not None and (awaited := keeping.awaited_manifest()) and awaited[:2] not in listing.found:
+            listing = events.CheckpointsListed((awaited[:2], *listing.found), (awaited, *listing.manifests))
+        self.tell(listing)
 
     async def record_holdings(self, holdings: Sequence[Holding]) -> None:
-        """Write the marks that the store lacks. If it fails, the user is told, and the next manifest has them."""
+        """Write the marks that the store lacks. On failure, warn the user; the next manifest records them anyway."""
         async with self._marking:
             try:
                 await asyncio.to_thread(self._write_marks, set(marks_of(holdings)))
@@ -124,7 +136,7 @@ class RunCheckpoints:
             self._marks |= marks
 
     async def finalize(self, effect: effects.FinalizeStage, execute: Callable[[effects.FinalizeStage], None]) -> None:
-        """Give the effect to the shards once the indexes of the other replicas are here. Else `SaveFailed` answers."""
+        """Pass the effect to the shards once the other replicas' index files are here, or answer with `SaveFailed`."""
         assert self.keeping is not None
         folder = CheckpointId(effect.timeline, effect.commit).stage(self.protocol.context.me.stage)
         attempt = self.protocol.context.saved.orders
@@ -160,7 +172,7 @@ class RunCheckpoints:
             return
         begun = CheckpointId(*self._begun)
         failed = CheckpointId(*before) if context.saved.failed_checkpoint == before else None
-        named = sorted(CheckpointId(*one) for one in known_manifests(context))
+        named = sorted(CheckpointId(*place) for place in known_manifests(context))
         best = _best_checkpoints(context.best)
 
         def clean() -> None:
@@ -185,7 +197,8 @@ class RunCheckpoints:
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers.
 
-        The protocol repeats what is late. In a store that hangs, each repeat would take another thread.
+        The protocol repeats an effect whose answer is late. Repeats are ignored while the first one is under way,
+        because each would take another thread if the store hangs.
         """
         work = (self.protocol.context.saved.orders, effect)
         if work in self._committing:
@@ -201,7 +214,7 @@ class RunCheckpoints:
         context = self.protocol.context
         state = self._protocol_state(effect.commit)
         sign = self.sealed.manifest_signer() if self.sealed is not None else None
-        named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
+        named = [CheckpointId(*known) for known in known_manifests(context)] if sign else []
         is_kept = bool(self.spec.checkpoint.keepers)
         attempt = context.saved.orders
         try:
@@ -230,11 +243,12 @@ class RunCheckpoints:
             self._fail(attempt, events.SaveFailed(*place, str(error) or type(error).__name__))
             return
         digest = bytes.fromhex(completed.manifest)
-        if not self._has_rival(*place, digest):  # else those who have the other manifest announce that
+        if not self._has_rival(*place, digest):  # otherwise the members with the rival manifest announce theirs
             self.report(completed)
             self.tell(events.CheckpointCommitted(*place, digest))
 
     def _protocol_state(self, commit_number: int) -> dict[str, Any]:
+        """Return the step protocol's state that the manifest of this commit stores."""
         context = self.protocol.context
         state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
         state[HOLDINGS] = marks_of(holdings_of(context.decision, context.setup.layers).entries)
@@ -247,6 +261,7 @@ class RunCheckpoints:
         return state
 
     def _has_rival(self, timeline: int, commit: int, digest: bytes) -> bool:
+        """Whether more members have a different manifest of this checkpoint; see `KeepingDriver.has_rival`."""
         return bool(digest and self.keeping and self.keeping.has_rival(CheckpointId(timeline, commit), digest))
 
 
@@ -256,11 +271,11 @@ def _files_by_part(id: CheckpointId, receipts: Sequence[bytes]) -> list[list[str
     Torch's metadata of a stage counts as a part of one file.
     """
     stages = [StageReceipt.from_json(json.loads(receipt)) for receipt in receipts]
-    metadata = [[f"{id.stage(one.stage)}/{metadata_file(one.dcp, kept=True)}"] for one in stages if one.dcp]
+    metadata = [[f"{id.stage(stage.stage)}/{metadata_file(stage.dcp, kept=True)}"] for stage in stages if stage.dcp]
     return metadata + [
-        [f"{id.stage(one.stage)}/{part.index_file}", *data_files(id, one.stage, part)]
-        for one in stages
-        for part in one.parts
+        [f"{id.stage(stage.stage)}/{part.index_file}", *data_files(id, stage.stage, part)]
+        for stage in stages
+        for part in stage.parts
     ]
 
 
@@ -357,7 +372,10 @@ def _best_checkpoints(best: BestStep | None) -> list[CheckpointId]:
 
 
 def _commit_signed(store: Store, manifest: Manifest, sign: Callable[[Store, Manifest], None]) -> Manifest:
-    """Sign first: after a crash, no manifest lacks its proof. One that is there already must have the same parts."""
+    """Sign and then write a manifest, so that no crash leaves one without its proof.
+
+    Raises CheckpointError if the store already has a manifest with other parts.
+    """
     sign(store, manifest)
     stored = commit(store, manifest)
     if (stored.stages, stored.seal, stored.data_position) != (manifest.stages, manifest.seal, manifest.data_position):
@@ -427,14 +445,19 @@ def whole_checkpoints(url: str, policy: RetentionPolicy | None = None) -> tuple[
 
 def _listed(url: str, policy: RetentionPolicy) -> events.CheckpointsListed:
     found = recent_catalog(Store.open(url), policy) if url else []
-    good = {(one.id.timeline, one.id.commit): one.manifest for one in found if one.state is CheckpointState.GOOD}
-    sealed = tuple((*place, bytes.fromhex(one.digest)) for place, one in good.items() if one and one.seal)
+    good = {
+        (entry.id.timeline, entry.id.commit): entry.manifest for entry in found if entry.state is CheckpointState.GOOD
+    }
+    sealed = tuple(
+        (*place, bytes.fromhex(manifest.digest)) for place, manifest in good.items() if manifest and manifest.seal
+    )
     return events.CheckpointsListed(tuple(good), sealed)
 
 
 def _data_position(spec: ParticipantSpec, steering: Steering, commit_number: int) -> dict[str, Any]:
+    """Return a manifest's `data_position`: how far the run has read its data at this commit, and its changes."""
     # Those who complete a checkpoint must agree, although only some may know of a change at its own commit.
-    steering = steering.after(one for one in steering.changes if one.step < commit_number)
+    steering = steering.after(change for change in steering.changes if change.step < commit_number)
     position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
     if history := steering.history_at(commit_number):
         position[CHANGES] = history.to_text()

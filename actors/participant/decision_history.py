@@ -44,7 +44,7 @@ class DecisionHistory:
         self._has_warned = False
 
     def add(self, proven: ProvenDecision) -> None:
-        """Keep a decision, unless it is of a large run, whose members get no details from each other."""
+        """Append a decision to the history. Those of a large run are skipped: its members exchange no details."""
         decision = proven.decision
         if not decision.has_details or len(decision.members) > FEW:
             return
@@ -78,8 +78,9 @@ class DecisionHistory:
         return self._folder / f"{self._config_hash}-{slot // FILE_SLOTS:010d}"
 
     def _make_room(self) -> None:
+        """Delete the oldest files, so that the newest ones take at most `MAX_BYTES`."""
         self._folder.mkdir(exist_ok=True)
         kept = 0
-        for path in sorted(self._folder.iterdir(), key=lambda one: (one.stat().st_mtime, one.name), reverse=True):
+        for path in sorted(self._folder.iterdir(), key=lambda file: (file.stat().st_mtime, file.name), reverse=True):
             if (kept := kept + path.stat().st_size) > MAX_BYTES:
                 path.unlink()

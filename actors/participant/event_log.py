@@ -1,4 +1,9 @@
-"""Events and commit records of one participant, and how far the run is there."""
+"""Keeps a participant's recent events, commit records and decisions in memory, and tracks the phase of its run.
+
+The driver's polls are answered from here, and `FallbackReporter` reads the same log when there is no driver. In a large
+run, a participant without a vote gets a commit *abridged*: as a summary without its *details*. It fetches the details
+only if a report needs them. An *era* counts the run's rollbacks, so (era, step) orders the records.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ MAX_RECORD_BYTES = 12 << 20
 """Older records are dropped: of 16 members, after about 600 steps. A participant takes over the report within seconds
 after its driver is gone. If steps are lost nevertheless, the report names them."""
 MIN_RECORDS = 128
-"""Stay whatever their size, as a participant that was away learns of many steps at once."""
+"""This many records stay whatever their size, as a participant that was away learns of many steps at once."""
 MAX_DECISIONS = 256
 """Older decisions are dropped with their signatures. They are larger than records, and read several times a second."""
 MAX_DECISION_BYTES = 8 << 20
@@ -38,9 +43,9 @@ MAX_EVENTS = 2048
 """Older events are dropped."""
 MAX_TRACEBACKS = 8
 TRACEBACKS_S = 3600.0
-"""Of each class of events, at most so many get their traceback within this time."""
+"""For each class of events, at most `MAX_TRACEBACKS` keep their traceback within this time."""
 MAX_ASKED = 4
-"""Commits whose details are asked for at once."""
+"""The most commits whose details are requested at once."""
 
 
 class RecentRecords(deque[CommitRecord]):
@@ -56,7 +61,7 @@ class RecentRecords(deque[CommitRecord]):
             self.estimated_bytes -= memory_of(self.popleft())
 
     def reset(self, records: Iterable[CommitRecord]) -> None:
-        """Keep these instead. None is dropped before the next `append`."""
+        """Replace all records with these. None is dropped before the next `append`."""
         self.clear()
         self.extend(records)
         self.estimated_bytes = sum(map(memory_of, self))
@@ -81,7 +86,7 @@ def memory_of(record: CommitRecord) -> int:
 
 
 class RecentDecisions(deque[ProvenDecision]):
-    """Newest last. `append` keeps the bounds."""
+    """The newest decisions with their proofs, newest last. `append` keeps the bounds on their number and size."""
 
     weight = 0
 
@@ -94,10 +99,10 @@ class RecentDecisions(deque[ProvenDecision]):
             self.weight -= self.popleft().weight
 
     def reset(self, decisions: Iterable[ProvenDecision]) -> None:
-        """Keep these instead. None is dropped before the next `append`."""
+        """Replace all decisions with these. None is dropped before the next `append`."""
         self.clear()
         self.extend(decisions)
-        self.weight = sum(one.weight for one in self)
+        self.weight = sum(proven.weight for proven in self)
 
 
 @dataclass(frozen=True)
@@ -117,11 +122,11 @@ class Archive(Protocol):
         """Keep a decision."""
 
     def publish_soon(self) -> None:
-        """Somebody has come who may have missed decisions."""
+        """Publish the decisions soon, because a member has joined that may have missed some."""
 
 
 class EventLog:
-    """Bounded, in memory. Read and written in the event loop only.
+    """A bounded, in-memory log of one participant. It is read and written in the event loop only.
 
     Args:
         name: of the participant.
@@ -205,8 +210,8 @@ class EventLog:
         self.progress_event = self._count
 
     def recall(self, state: AcceptorState) -> None:
-        """Keep the decisions of a vote file. The process that wrote it may have been killed before it was polled."""
-        earlier = [one for one in state.view_changes if one.decision.slot < state.decision.slot]
+        """Restore the decisions of a vote file, since the process that wrote it may have died before it was polled."""
+        earlier = [change for change in state.view_changes if change.decision.slot < state.decision.slot]
         for proven in (*earlier, ProvenDecision(state.decision, state.proof)):
             if proven.proof.votes and proven.decision.has_details:
                 self.decided(proven)
@@ -214,7 +219,8 @@ class EventLog:
     def news(self, protocol: StepProtocol | None, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return commits from `step` of `era` on, events after number `event`, and decisions after `slot`."""
         records, decisions = self.for_report(era, step, slot)
-        waits = not self._left and bool(self.lacking(era, step))  # after the end, nobody would ask again
+        # An ended run is reported as still training while details are missing, so that the driver keeps polling.
+        waits = not self._left and bool(self.lacking(era, step))
         return PollAnswer(
             RunPhase.TRAINING if waits and self.ended_at is not None else self.phase(protocol),
             self.failure(protocol),
@@ -244,24 +250,26 @@ class EventLog:
     def lacking(self, era: int, step: int, older_than_s: float = -math.inf) -> tuple[tuple[int, bytes], ...]:
         """Return slot and digest of the first commits from a step on that lack their details."""
         until = self._clock.monotonic() - older_than_s
-        found = ((slot, one) for slot, one in self._abridged.items() if one.last_step >= (era, step))
-        return tuple((slot, one.digest) for slot, one in islice(found, MAX_ASKED) if one.since <= until)
+        abridged = ((slot, commit) for slot, commit in self._abridged.items() if commit.last_step >= (era, step))
+        return tuple((slot, commit.digest) for slot, commit in islice(abridged, MAX_ASKED) if commit.since <= until)
 
     def complete(self, slot: int, details: Details | None) -> None:
-        """Put a commit's details in place of its summary; None: a report has to do without."""
+        """Replace a commit's summary with its details. With None, give the details up, so that reports go on."""
         if self._abridged.pop(slot, None) is None or details is None:
             return
-        steps = {one.step: one for one in details.record.single_steps()}
+        steps = {record.step: record for record in details.record.single_steps()}
         records = list(self.records)
         decisions = list(self.decisions)
-        self.records.reset(steps[one.step] if one.slot == slot else one for one in records)
+        self.records.reset(steps[record.step] if record.slot == slot else record for record in records)
         self.decisions.reset(
-            ProvenDecision(one.decision.with_details(details), one.proof) if one.decision.slot == slot else one
-            for one in decisions
+            ProvenDecision(proven.decision.with_details(details), proven.proof)
+            if proven.decision.slot == slot
+            else proven
+            for proven in decisions
         )
 
     def do_without_details(self) -> None:
-        """Let a report take the summaries that are here."""
+        """Give up all missing details, so that reports take the summaries instead."""
         self._abridged.clear()
 
     def for_report(self, era: int, step: int, slot: int) -> tuple[tuple[CommitRecord, ...], tuple[ProvenDecision, ...]]:
@@ -273,35 +281,39 @@ class EventLog:
         records = _newest(self.records, lambda record: (record.era, record.step) >= (era, step))
         decisions = _newest(self.decisions, lambda proven: proven.decision.slot > slot)
         return (
-            tuple(one for one in records if one.slot < end),
-            tuple(one for one in decisions if one.decision.slot < end and one.decision.slot not in self._abridged),
+            tuple(record for record in records if record.slot < end),
+            tuple(
+                proven
+                for proven in decisions
+                if proven.decision.slot < end and proven.decision.slot not in self._abridged
+            ),
         )
 
     # The end
 
     def never_began(self, reason: str, *, stopped: bool = False) -> None:
-        """The run ends here before it has begun; stopped: a user wants it."""
+        """Record that the run ends here before it has begun. `stopped`: a user has ended it."""
         self._failure = reason
         self._stopped = self._stopped or stopped
         self._end(RunStopped(reason) if stopped else RunFailed(reason))
 
     def failed(self, reason: str, *, stopped: bool, damaged_checkpoint: tuple[int, int] | None = None) -> None:
-        """The run cannot continue; stopped: a user has ended it."""
+        """Record that the run cannot continue. `stopped`: a user has ended it."""
         self._stopped = stopped
         self.damaged_checkpoint = damaged_checkpoint
         self._end(RunStopped(reason) if stopped else RunFailed(reason, damaged_checkpoint))
 
     def finished(self) -> None:
-        """The run is complete."""
+        """Record that the run is complete."""
         self._end(RunFinished(self._name))
 
     def left(self, reason: str) -> None:
-        """The run continues without this participant."""
+        """Record that the run continues without this participant."""
         self._left = True
         self._end(ParticipantLeft(reason))
 
     def has_ended_for(self, seconds: float) -> bool:
-        """Whether the run has ended here that long ago."""
+        """Whether the run ended here more than `seconds` ago."""
         return self.ended_at is not None and self._clock.monotonic() - self.ended_at > seconds
 
     def _end(self, event: RunEvent) -> None:
@@ -330,5 +342,5 @@ class EventLog:
 
 
 def _newest[T](entries: deque[T], is_new: Callable[[T], bool]) -> tuple[T, ...]:
-    """Entries are in order, so only the new ones are looked at."""
+    """Return the new entries, oldest first. Entries are in order, so the search stops at the last old one."""
     return tuple(takewhile(is_new, reversed(entries)))[::-1]

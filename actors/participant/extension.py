@@ -61,7 +61,7 @@ class FoundersWait:
     """How a founder waits for the other founders."""
 
     timeout_s: float | None
-    """None is no limit."""
+    """The seconds to wait; None for no limit."""
     needs_all: bool
     """Whether the run fails after the timeout. Otherwise it begins with the founders that the spec lists."""
 
@@ -84,16 +84,16 @@ class ParticipantExtension:
         return setup
 
     def begin(self, spec: ParticipantSpec, context: StepContext, checkpoints: RunCheckpoints) -> None:
-        """The run has begun here, and the step protocol is about to get its first event."""
+        """Prepare for training: the run has begun here, and the step protocol is about to get its first event."""
 
     def handle(self, event: events.Received | events.PeerUp | events.PeerLost) -> None:
         """Take a change of a link, or a message that is not for the step protocol. It may be another extension's."""
 
     def settled(self, context: StepContext) -> None:
-        """The step protocol has handled all its events, and their effects are carried out."""
+        """React to the new state, after the step protocol has handled all events and their effects are carried out."""
 
     def left_before_begin(self, reason: str) -> None:
-        """The participant is told to leave, and the run has not begun here."""
+        """React to a request to leave that comes before the run has begun here."""
 
     def describe(self, status: MeshStatus) -> MeshStatus:
         """Return the run's status with what the extension knows."""
@@ -107,4 +107,4 @@ class ParticipantExtension:
         """Add to the run's report, which this participant writes because no driver does. May raise OSError."""
 
     def close(self) -> None:
-        """Release what is no task of `ParticipantParts.spawn`."""
+        """Release the extension's resources. The runtime itself cancels the tasks of `ParticipantParts.spawn`."""

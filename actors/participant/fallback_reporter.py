@@ -20,7 +20,7 @@ from actors.steps.consensus.proof import ProvenDecision
 
 
 class ReportedRuntime(Protocol):
-    """What is read of a participant's runtime."""
+    """The part of `ParticipantRuntime` that the reporter uses."""
 
     log: EventLog
 
@@ -33,7 +33,7 @@ class ReportedRuntime(Protocol):
         """Why the run failed here; empty otherwise."""
 
     def fetch_details(self, era: int, step: int) -> None:
-        """Ask for what the records from a step on lack."""
+        """Request the missing details of the records from a step on."""
 
     def phase(self) -> RunPhase:
         """Return how far the run is here."""
@@ -64,7 +64,7 @@ class ReportSnapshot:
 
 
 class FallbackReporter:
-    """Writes the report while this participant is the first reachable member of the view; else leaves events for it.
+    """Writes the report if this participant is the view's first reachable member, or else leaves events for that one.
 
     So the report continues if a driver and a participant are lost together. Participants of one machine share the
     folder: each continues where another one stopped.

@@ -1,4 +1,8 @@
-"""The decisions that a run keeps at Ray's head, so that only one side can decide a slot; see `tie_break.py`."""
+"""Stores a run's decisions at Ray's head, so that only one side of a network partition can decide a slot.
+
+The head keeps the first decision that is stored for a slot. Every later caller of `store_decision` gets that one back
+instead of its own. `tie_break.py` has the protocol's part.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,11 @@ from actors.steps.consensus.proof import ProvenDecision
 
 log = logging.getLogger("tessera.participant")
 TRUSTED = 4
-"""The newest decisions that a side which is behind gets, so that it has the records of those steps, too."""
+"""How many of the newest decisions a side that is behind gets, so that it has the records of those steps, too."""
 KEPT = 2 * TRUSTED
-"""The decisions that stay. A late write to a deleted slot is then not trusted, even if a listing misses some keys."""
+"""How many decisions the head keeps. A late write to a deleted slot is then not trusted, even if a listing misses some
+keys.
+"""
 RETRY_S = 0.5
 
 
@@ -46,7 +52,7 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[Prov
             await store.add(proven.decision.slot, value)
             slots = sorted(await store.numbers())
             wanted = [slot for slot in slots[-TRUSTED:] if slot >= proven.decision.slot]
-            found = await asyncio.gather(*map(store.get, wanted))
+            values = await asyncio.gather(*map(store.get, wanted))
             await asyncio.gather(*map(store.delete, slots[:-KEPT]))
         except ConnectionError as error:
             if not has_warned:
@@ -54,5 +60,5 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[Prov
             has_warned = True
             await asyncio.sleep(RETRY_S)
             continue
-        if found[-1] is not None:
-            return tuple(proven if stored == value else unpacked(stored) for stored in found if stored is not None)
+        if values[-1] is not None:
+            return tuple(proven if stored == value else unpacked(stored) for stored in values if stored is not None)

@@ -1,4 +1,11 @@
-"""Drives a member's `Keeper` with its folder and its links, and lets checkpoints wait for their copies."""
+"""Connects the `Keeper` protocol, which replicates checkpoints among members' disks, to one member's disk and links.
+
+In a run without a shared store, each file of a checkpoint has to be with `checkpoint.keepers` different *people*, the
+owners of the machines. The runtime runs `keep`, which polls the local folder: it writes files that have arrived,
+verifies and deletes old ones, and tells the keeper what is here. `RunCheckpoints` waits in `until_kept` for enough
+copies. A checkpoint is *whole* if the members that are present have all its files between them. *Mail* files are
+requests for keys, their answers, and the files of a club's log.
+"""
 
 from __future__ import annotations
 
@@ -44,18 +51,18 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy
 
-# The time between two looks at the folder, into which shards and trustees write. It grows while nothing changes.
+# The time between two scans of the folder, into which shards and trustees write. It grows while nothing changes.
 BUSY_SCAN_S = 0.25
 IDLE_SCAN_S = 5.0
 
 LOOK_S = 0.1
 
-# A checkpoint fails if no file has arrived anywhere for the first time, or if it lacks people for the second.
+# A checkpoint fails if no file has arrived anywhere for STALLED_S, or if it lacks keepers for IMPOSSIBLE_S.
 STALLED_S = 600.0
 IMPOSSIBLE_S = 20.0
 
 MAIL_S = 10.0
-"""The time between two looks for mail that nobody waits for any more."""
+"""The time between two scans for mail that nobody waits for any more."""
 
 STRAGGLERS_S = 10.0
 """The time that the last members have to fetch a manifest before the run may end."""
@@ -95,7 +102,7 @@ class FileChunks:
 
 
 class KeepingDriver:
-    """Everything runs in one event loop, but for the calls to the disk.
+    """Runs one member's `Keeper`. Everything happens in one event loop, except disk access, which runs in threads.
 
     Args:
         spec: the participant.
@@ -124,7 +131,7 @@ class KeepingDriver:
         )
         self._keeper = Keeper(context.me.peer_id, person, self._rules, self._now())
         self._own = Disk(person)
-        """This member's disk as of the last scan, which the keeper hears of only after the look."""
+        """This member's disk as of the last scan. The keeper hears of it only at the end of `_look`."""
         self.wanted_commits: Callable[[StepContext], set[int]] = lambda context: set()
         """Returns the commits to which the trustees may send the run back."""
         self.is_abandoned: Callable[[CheckpointId], bool] = lambda id: False
@@ -135,16 +142,20 @@ class KeepingDriver:
         self._told: object = None
         """What the keeper was last told of the folder and the run."""
         self._tidied: object = None
+        """The inputs of the last `_tidy`, which runs again when they change."""
         self._counted: object = None
+        """The inputs of the last `_count_copies`."""
         self._problem = ""
+        """Why the disk refuses files; empty if it takes them."""
         self._full_until = -math.inf
         self._lacked = 0
+        """The size of the last file that the disk refused; 0 once there is room for it."""
         self._past_mail: set[str] = set()
         self._mail_at = -math.inf
         self._continues = spec.trains
         self._first_step_id = context.step_id
         self._doubted: set[str] = set()
-        """The files that the next look verifies again."""
+        """The files that the next scan verifies again."""
         self._asked_at: dict[str, float] = {}
         self._verified_at = self._now()
         self._damaged: set[str] = set()
@@ -158,7 +169,7 @@ class KeepingDriver:
         """The newest checkpoint, and for each stage how many people who are present have it."""
 
     def handle(self, event: object) -> None:
-        """Take any event of the participant."""
+        """Pass an event to the keeper, and carry out its effects."""
         for effect in self._keeper.handle(self._now(), event):
             match effect:
                 case effects.Send(to, message):
@@ -176,14 +187,15 @@ class KeepingDriver:
                     self._report(news)
 
     def _verify_asked(self, path: str) -> None:
+        """Have the next scan verify a file that a member has begun to fetch; see `ASKED_S`."""
         now = self._now()
-        self._asked_at = {one: at for one, at in self._asked_at.items() if now < at + ASKED_S}
+        self._asked_at = {asked: at for asked, at in self._asked_at.items() if now < at + ASKED_S}
         if path not in self._asked_at:
             self._asked_at[path] = now
             self._doubted.add(path)
 
     def wake(self) -> None:
-        """Look at the folder now, because something was written into it."""
+        """Scan the folder now, because something was written into it."""
         self._woken.set()
 
     async def keep(self) -> None:
@@ -198,10 +210,11 @@ class KeepingDriver:
                     await self._woken.wait()
 
     async def _look(self) -> None:
+        """Store the files that have arrived, scan the folder, report problems, and tell the keeper what changed."""
         context = self._context
         rules = self._rules
         folder = self._folder
-        named = {CheckpointId(*place): one.hex() for place, one in known_manifests(context).items()}
+        named = {CheckpointId(*place): digest.hex() for place, digest in known_manifests(context).items()}
         named |= {rules.resumed: rules.resume_manifest} if rules.resumed else {}
         best = context.best.checkpoint if context.best else None
         wanted = frozenset(self.wanted_commits(context))
@@ -215,6 +228,7 @@ class KeepingDriver:
             self._full_until = self._now() + FULL_S
             if problem != self._problem:
                 self._report(CopiesNotKept(self._name, problem))
+        # An earlier problem lasts while the refused file does not fit, and for at least FULL_S.
         self._problem = problem or (self._problem if self._lacked or self._now() < self._full_until else "")
         while folder.damaged:
             self._damaged.add(folder.damaged[-1])
@@ -226,13 +240,14 @@ class KeepingDriver:
         state = folder.listing, bool(self._problem), run.newest, run.whole, run.needed, context.step_id, run.unread
         if arrived or state != self._told:
             self._told = state
-            self.handle(Scanned(*state[:2], run, tuple(one.path for one in arrived)))
+            self.handle(Scanned(*state[:2], run, tuple(file.path for file in arrived)))
         if self._keeper.disks[context.me.peer_id].is_leaving:
             is_done = has_handed_over(context.me.peer_id, self._keeper.disks, run, rules)
             with contextlib.suppress(StoreError):  # the next look tries again
                 await asyncio.to_thread(folder.mark_handed_over, is_done=is_done)
 
     def _due_for_verification(self) -> Collection[str]:
+        """Return the files to verify now: the doubted ones, or all of them when `VERIFY_S` and the rate allow it."""
         files = self._folder.files
         due = self._doubted
         self._doubted = set()
@@ -243,6 +258,7 @@ class KeepingDriver:
         return files.keys()
 
     def _may_exist(self, id: CheckpointId) -> bool:
+        """Whether a checkpoint can belong to this run, or to the history that it resumes."""
         resumed = self._rules.resumed
         if resumed is not None and (id <= resumed or not self._continues):
             return id == resumed or (id < resumed and not self.is_abandoned(id))
@@ -252,12 +268,12 @@ class KeepingDriver:
         """Write, delete and verify, in a thread. Return why the disk does not take something, if so."""
         folder = self._folder
         problem = ""
-        for one in arrived:
+        for file in arrived:
             try:
-                self._add(one, named, run)
+                self._add(file, named, run)
             except (StoreError, OSError) as error:
                 problem = str(error).rstrip(".")
-                self._lacked = len(one.data)
+                self._lacked = len(file.data)
         try:
             folder.scan(named, run.needed, is_disk_busy=self._is_loading(run))
             own = self._disks()[0]
@@ -280,7 +296,10 @@ class KeepingDriver:
         return self._context.held.restoring and not run.needed
 
     def _drop_past_mail(self) -> None:
-        """Mail has to be past at two looks in a row, since it may arrive before the listing that has its wish."""
+        """Delete the mail that nobody has waited for in two scans in a row.
+
+        One scan is not enough, since mail may arrive before the listing that has the request for it.
+        """
         if self._now() < self._mail_at:
             return
         self._mail_at = self._now() + MAIL_S
@@ -288,16 +307,16 @@ class KeepingDriver:
         self._folder.drop(past & self._past_mail)
         self._past_mail = past
 
-    def _add(self, one: StoreFile, named: Collection[CheckpointId], run: RunState) -> None:
-        """The quota does not keep a member from loading its own stage, nor from taking a proof or a request."""
-        place = place_of(one.path)
+    def _add(self, file: StoreFile, named: Collection[CheckpointId], run: RunState) -> None:
+        """Write a received file. Small files, such as proofs and requests, and a needed stage may exceed the quota."""
+        place = place_of(file.path)
         folder = self._folder
         assert place is not None
-        if len(one.data) > folder.room():
+        if len(file.data) > folder.room():
             self._count_copies(run)
             self._tidy(named, run, is_short=True)
-        is_small = place.kind not in (Kind.DATA, Kind.TEXT) and len(one.data) < folder.room() + (64 << 20)
-        folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
+        is_small = place.kind not in (Kind.DATA, Kind.TEXT) and len(file.data) < folder.room() + (64 << 20)
+        folder.add(file.path, file.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
 
     def _disks(self) -> list[Disk]:
         """Return the disks of the members that are present.
@@ -313,27 +332,31 @@ class KeepingDriver:
         return [own, *disks.values()]
 
     def _count_copies(self, run: RunState) -> None:
+        """Update `copies` and the list of whole checkpoints, if the manifests or the disks have changed."""
         disks = self._disks()
         newest = run.newest
         manifests = self._folder.manifests.items()
-        settled = {id: one for id, one in manifests if newest and id <= newest and run.may_exist(id)}
+        settled = {id: manifest for id, manifest in manifests if newest and id <= newest and run.may_exist(id)}
         if self._counted == (inputs := (newest, settled, disks)):
             return
         self._counted = inputs
-        copies = {id: stage_copies(one, disks) for id, one in settled.items()}
+        copies = {id: stage_copies(manifest, disks) for id, manifest in settled.items()}
         self._whole = sorted((id for id in copies if all(copies[id])), reverse=True)
         self.copies = (newest, copies[newest]) if newest is not None and newest in copies else None
 
     def _tidy(self, named: Collection[CheckpointId], run: RunState, *, is_short: bool) -> None:
-        """A member that is short of room keeps the data of only the newest whole checkpoint and the best one."""
+        """Delete the checkpoints that are no longer needed.
+
+        A member that is short of room keeps the data of only the newest whole checkpoint and the best one.
+        """
         rules = self._rules
         folder = self._folder
         disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
         needed = set(last_provable(folder.store, self._context.setup.run_id))
-        needed |= awaiting_consent(folder.store)  # the asker's wish is known only while she is here
+        needed |= awaiting_consent(folder.store)  # a request is otherwise known only while its sender is present
         # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
-        bests = (one.best for id, one in folder.manifests.items() if id in (run.newest, run.whole))
+        bests = (manifest.best for id, manifest in folder.manifests.items() if id in (run.newest, run.whole))
         needed.update(best.checkpoint for best in bests if best and best.checkpoint)
         live = needed | live_checkpoints(disks, run, rules)
         abandoned = set(filter(self.is_abandoned, checkpoint_ids(folder.store)))
@@ -410,11 +433,11 @@ class KeepingDriver:
         possible_at = began
         disks = self._keeper.disks.values()
         self.wake()
-        while (open_ := [one for one in parts if not self._is_kept(one)]) or not self.has(here):
+        while (pending := [part for part in parts if not self._is_kept(part)]) or not self.has(here):
             now = self._now()
             able = {disk.person for disk in disks if not disk.is_full}
-            lacks_people = any(len(able | people_with(one, disks)) < self._keepers_needed(one) for one in open_)
-            if not lacks_people and all(map(self.is_offered, [here, *open_])):
+            lacks_people = any(len(able | people_with(part, disks)) < self._keepers_needed(part) for part in pending)
+            if not lacks_people and all(map(self.is_offered, [here, *pending])):
                 possible_at = now
             if now - max(possible_at, self._keeper.progress_at) > self._patience_s:
                 few = f"fewer than {keepers} people are here with room for a copy (see limits.disk_gb)"

@@ -1,4 +1,4 @@
-"""What a manifest says beside its receipts, and how a club agrees on that before anybody writes one.
+"""Defines the header of a checkpoint's manifest, and lets the members of a club agree on it before any writes it.
 
 A shared store keeps the first manifest. A club's members each write to their own disk, so two of them can complete
 one checkpoint. There, whoever finalizes stage 0 sends the header with its receipt, and every writer uses that one:

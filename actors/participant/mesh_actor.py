@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
 KEPT_HEAP = 128 << 20
-"""Room for the chunks of an average that are under way. Without it, each one costs page faults."""
+"""Bytes of freed heap that are kept for the chunks of an average. Without them, each chunk costs page faults."""
 SIGTERM_WAIT_S = 5.0
 """Time between SIGTERM and leaving. A scheduler signals the driver, too, which stops the whole run within it."""
 
@@ -79,7 +79,7 @@ class MeshActor:
         keep_logging(self._process.describe)
 
     def __repr__(self) -> str:
-        """Ray's dashboard shows it, and reads it only once. The actor's log follows a change of stage."""
+        """Describe the actor for Ray's dashboard, which reads this only once. The log shows later changes of stage."""
         from actors.shards.actor_log import describe_stage
 
         stage = self._spec.stage
@@ -216,7 +216,7 @@ class MeshActor:
         self._call(lambda: self._process.interrupt(reason))
 
     def nodes_silent(self, names: list[str]) -> None:
-        """Take the driver's word that no process answers on the nodes of these participants."""
+        """Pass on the driver's report that no process answers on the nodes of these participants."""
         self._call(lambda: self._process.nodes_silent(names))
 
     def revoke(self, statements: list[bytes]) -> None:
@@ -274,7 +274,7 @@ class MeshActor:
         self._process.kernels.take(donated)
 
     def traces(self) -> list[str]:
-        """Return the names of the profiler's traces that wait for the driver."""
+        """Return the names of the profiler's traces that the driver has yet to fetch."""
         return self._process.traces.names()
 
     def read_trace(self, name: str, offset: int) -> bytes:

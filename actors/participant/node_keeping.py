@@ -1,4 +1,8 @@
-"""Keeps the checkpoints of a run on a Ray cluster, whose nodes need not share a folder."""
+"""Replicates the checkpoints of a run on a Ray cluster, whose nodes need not share a folder.
+
+Each participant has its own store, and `KeepingDriver` copies files among them. The driver's checkpoint folder, the
+*mirror*, is a further source. This module adds loading a stage from either, and handing files over before leaving.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,11 @@ from checkpoint.storage.store import Store
 LISTINGS_S = 3.0
 """The time in which a newcomer learns what the others keep, and the driver's folder gets a small checkpoint."""
 ASK_MIRROR_S = 1.0
-"""The time between two looks into the driver's folder."""
+"""The time between two polls of the driver's folder."""
 
 
 class NodeKeeping(KeepingDriver):
-    """A club's keeping, with disks in the place of people, and with the driver's folder as a further source.
+    """A `KeepingDriver` that counts copies by disk instead of by person, and can also read the driver's folder.
 
     The files are not sealed, so a guest with a ticket neither hears of them nor gets one.
     """
@@ -49,21 +53,23 @@ class NodeKeeping(KeepingDriver):
         self._fetches = 0
 
     def handle(self, event: object) -> None:
-        """Take any event of the participant."""
+        """Pass an event to the keeper, unless it is a guest's connection or message."""
         if isinstance(event, events.PeerUp) and not event.ticket:
             self._members.add(event.peer)
         if not isinstance(event, events.PeerUp | events.Received) or event.peer in self._members:
             super().handle(event)
 
     def _keepers_needed(self, part: Collection[str]) -> int:
-        """A run on one node, or with one disk that has room, still gets checkpoints."""
+        """Return how many disks must have a part: at most as many as can, so that one node still gets checkpoints."""
         disks = self._keeper.disks.values()
         able = {disk.person for disk in disks if not (disk.is_full or disk.is_leaving)}
         return max(1, min(self._rules.keepers, len(able | people_with(part, disks))))
 
     @property
     def _patience_s(self) -> float:
-        """A writer offers its part only when it has read it again."""
+        """How long a file may be unavailable. It includes a load, since a writer rereads its part before offering
+        it.
+        """
         return IMPOSSIBLE_S + load_allowance_s(self._context)
 
     # Loading
@@ -75,21 +81,22 @@ class NodeKeeping(KeepingDriver):
         """
         deadline = self._now() + LISTINGS_S
         while True:
-            found = set(await asyncio.to_thread(self._mirrored))
+            loadable = set(await asyncio.to_thread(self._mirrored))
             good = await asyncio.to_thread(self._folder.good)
             manifests = self._folder.manifests
             disks = self._keeper.disks.values()
-            found |= {id for id in good if id in manifests and all(stage_copies(manifests[id], disks))}
-            places = tuple((id.timeline, id.commit) for id in sorted(found, reverse=True))
+            loadable |= {id for id in good if id in manifests and all(stage_copies(manifests[id], disks))}
+            places = tuple((id.timeline, id.commit) for id in sorted(loadable, reverse=True))
             newest = self._context.saved.newest_checkpoint
             if newest[1] < 0 or newest in places or self._now() >= deadline:
                 return places
             await asyncio.sleep(ASK_MIRROR_S)
 
     def _mirrored(self) -> list[CheckpointId]:
+        """Return the complete checkpoints in the driver's folder; none if it cannot be read."""
         with contextlib.suppress(StoreError):  # the keepers may have all that is needed
-            found = recent_catalog(Store.open(self._mirror), RetentionPolicy.of(self._rules))
-            return [one.id for one in found if one.state is CheckpointState.GOOD]
+            catalog = recent_catalog(Store.open(self._mirror), RetentionPolicy.of(self._rules))
+            return [entry.id for entry in catalog if entry.state is CheckpointState.GOOD]
         return []
 
     async def fetch(
@@ -98,7 +105,7 @@ class NodeKeeping(KeepingDriver):
         load: Callable[[effects.FetchCheckpoint], None],
         tell: Callable[[events.Event], None],
     ) -> None:
-        """Find this stage of a checkpoint, and give the effect with that place to `load`; or answer it."""
+        """Find a store with this stage of a checkpoint and call `load` with its URL, or tell `CheckpointUnusable`."""
         self._fetches += 1
         number = self._fetches
 
@@ -150,7 +157,9 @@ class NodeKeeping(KeepingDriver):
         """Return what the shards need of a checkpoint, as far as that is known here."""
         paths = [id.manifest]
         manifest = self._folder.manifests.get(id)
-        for stage in manifest.stages if manifest is not None else ():
+        if manifest is None:
+            return paths
+        for stage in manifest.stages:
             folder = id.stage(stage.stage)
             paths += [f"{folder}/{part.index_file}" for part in stage.parts]
             if stage.dcp is not None:

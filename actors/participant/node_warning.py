@@ -1,4 +1,8 @@
-"""What a participant does when it is warned that its node will go: it hands its stage over, or else saves it."""
+"""Handles a warning that this participant's node is about to go, so that no committed step is lost.
+
+The warning comes from Ray draining the node, a cloud's preemption notice or SIGTERM. The participant first asks to
+leave, which hands its stage over. If it is still the stage's last replica when time runs short, it saves the stage.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ SOONER_S = 2.0
 
 
 class NodeWarning:
-    """The warnings that a participant has had of its node's end, in the time of its event loop."""
+    """Tracks the deadline of the warnings that a participant has had. Times are those of its event loop."""
 
     def __init__(self) -> None:
         self.ends_at = math.inf
@@ -49,7 +53,7 @@ class NodeWarning:
 
 
 async def leave_in_time(runtime: ParticipantRuntime, warning: NodeWarning) -> None:
-    """See to it that no committed step is lost when the node ends.
+    """Make sure that no committed step is lost when the node ends.
 
     If nobody else has this stage in time, the run saves its newest commit, and the others wait in place for a newcomer.
     Only if none of them stays, the run stops with a checkpoint, and the driver starts it again.
@@ -101,13 +105,14 @@ async def _save_stage(runtime: ParticipantRuntime, warning: NodeWarning) -> None
 
 
 def _may_get_checkpoint(context: StepContext) -> bool:
+    """Whether a checkpoint can still complete: the run saves them, all stages are reachable, and none just failed."""
     served = {member.stage for member in context.view.members if member.peer_id in context.peers.reachable}
     has_failed = context.saved.failed_checkpoint[1] >= context.step
     return context.setup.checkpoint_interval > 0 and len(served) == context.setup.stages and not has_failed
 
 
 def _save_s(runtime: ParticipantRuntime) -> float:
-    """The shards first finish the passes that they were given, which may be most of a step."""
+    """Estimate the seconds that a save takes. It includes a step, since the shards first finish their queued passes."""
     step_s = runtime.log.records[-1].seconds if runtime.log.records else 0.0
     return SAVE_S + step_s + stage_bytes(runtime.spec.model, runtime.spec.stage) / SAVE_BYTES_PER_S
 

@@ -1,4 +1,7 @@
-"""Asks Ray's head about this participant's node: whether it still counts as alive, and whether it is being drained."""
+"""Polls Ray's head about this participant's node: whether it still counts as alive, and whether it is being drained.
+
+Each answer that the node is alive renews the participant's *lease*, without which it must not take part in steps.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ from actors.interface.node_loss import ASSUMED_NOTICE_S, LEASE_S
 
 log = logging.getLogger("tessera.participant")
 POLL_INTERVAL_S = 1.0
-"""The time between two questions. It is lost from each notice."""
+"""The time between two polls. A drain notice is noticed up to this much later."""
 
 
 def watch_node(
     loop: asyncio.AbstractEventLoop, renew: Callable[[float], object], warn: Callable[[float], object]
 ) -> None:
-    """Start a thread that asks for as long as this process lives. A shared pool may be busy for longer than a lease.
+    """Start a thread that polls for as long as this process lives. A shared pool may be busy for longer than a lease.
 
     Args:
         loop: in which the other two are called.

@@ -13,7 +13,7 @@ from actors.steps.shared.events import OffloadDone
 from sharding.limits import usable_cores
 
 MAX_THREADS = 8
-"""Each takes about 1 GB of sums a second. More would only wait for the links."""
+"""Each thread sums about 1 GB a second. More threads would only wait for the links."""
 
 
 class Offloader:

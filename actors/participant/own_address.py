@@ -1,4 +1,4 @@
-"""Keeps the address in a participant's gossip record true when its provider changes it."""
+"""Updates the address in a participant's gossip record when its internet provider changes that address."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Gives a participant on a Ray cluster a store of its own, and finds out how its node reaches the driver's folders."""
+"""Gives a participant on a Ray cluster its own checkpoint store, and finds how its node reaches the driver's folder.
+
+Nodes need not share a file system. A node that sees the driver's folder puts its store there. Any other node uses a
+private folder, and reads the driver's folder through a URL. The MeshActor calls `with_own_store` when it starts.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,11 @@ def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
 
 
 def unpacked(data: bytes, *, allows_head: bool = False) -> ProvenDecision:
-    """Read what `packed` has returned. Raises MalformedError, also for a head unless the caller can complete one."""
+    """Decode what `packed` has returned. Raises MalformedError.
+
+    A *head* is a decision without the fields that grow, such as its members. It is refused unless the caller can
+    complete it (`allows_head`).
+    """
     try:
         plain = unpack_untrusted(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
         proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))

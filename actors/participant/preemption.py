@@ -19,7 +19,7 @@ from urllib.error import HTTPError
 
 log = logging.getLogger("tessera.preemption")
 POLL_INTERVAL_S = 1.0
-"""Time between two questions. With less, the service may refuse them; with more, there is less time to leave."""
+"""Time between two polls. With less, the service may refuse them; with more, there is less time to leave."""
 ANSWER_TIMEOUT_S = 2.0
 """Time for an answer of the metadata service, which is on the same machine. It only delays the next question."""
 MAX_ANSWER_BYTES = 1 << 16
@@ -44,7 +44,7 @@ class Cloud:
 
 
 def _preempts(answer: str, name: str) -> bool:
-    """Azure sends the events of each machine of a scale set to all of them."""
+    """Whether Azure's scheduled events preempt this machine. Each machine of a scale set gets the events of all."""
     events = json.loads(answer).get("Events", [])
     mine = [event for event in events if not event.get("Resources") or name in event["Resources"]]
     return any(event.get("EventType") in ("Preempt", "Terminate") for event in mine)

@@ -1,4 +1,10 @@
-"""One participant's process, from loading its identity to its end. Does not import torch."""
+"""Runs one participant's control process, from loading its identity to its end. Does not import torch.
+
+`MeshActor` forwards the driver's calls to `ParticipantProcess`. That sets up what needs a real machine (the folder,
+keys, TCP transport and Ray shards) and builds the `ParticipantRuntime` on it. Background tasks then enforce the owner's
+limits, write the report if the driver is gone, and end the process after the run. A *supervised* participant is one
+that a driver replaces if its node is lost, and *room* means the resources that Ray reserves for the shards.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +85,7 @@ time, a busy driver and a participant both write; with more, the report is out o
 NEWS_WAIT_S = DRIVER_LEASE_S / 2
 """How long a driver that has nothing to show waits in one call."""
 SLOW_CHECK_S = 2.0
-"""The time between two looks at something that rarely changes, and is not urgent."""
+"""The time between two polls of something that rarely changes, and is not urgent."""
 COPY_PAUSE_S = 10.0
 """After this time without a read, the copy of a checkpoint is taken to need nothing more from this process."""
 MAX_LAUNCH_S = 600.0
@@ -107,7 +113,9 @@ _SHOWS_TRAFFIC: Hook[Callable[[ParticipantSpec], bool]] = Hook("actors", "partic
 
 
 class ParticipantProcess:
-    """`open`, `listen` and `start` are called once each, in this order. Everything runs in the caller's event loop.
+    """Owns one participant's identity, transport, runtime and background tasks.
+
+    `open`, `listen` and `start` are called once each, in this order. Everything runs in the caller's event loop.
 
     Args:
         spec: the participant.
@@ -140,7 +148,7 @@ class ParticipantProcess:
         self._lan_address = ("", 0)
         """Host and port at which its local network reaches it."""
         self._waits_for_ticket = False
-        """It has begun on loopback only because nobody has asked for another address."""
+        """Whether it listens on loopback only because nobody has asked for another address; see `listen_in_lan`."""
         self._added: dict[str, str] = {}
         """Host -> `host:port` at which it listens beside loopback."""
         self._adding = asyncio.Lock()
@@ -268,7 +276,7 @@ class ParticipantProcess:
         return address
 
     async def _listen_beside_loopback(self, host: str) -> str:
-        """Use the same port if it is free there, so that a ticket is still right after a restart."""
+        """Listen at `host` too, on the same port if that is free, so that a ticket is still right after a restart."""
         with contextlib.suppress(OSError):
             return await _opened(self._tcp).listen(host, self._lan_address[1])
         return await _opened(self._tcp).listen(host, 0)
@@ -354,7 +362,10 @@ class ParticipantProcess:
             )
 
     def _renews_claim(self, runtime: ParticipantRuntime) -> bool:
-        """A run that has lost its Ray head must not keep the next start of its command out of the store."""
+        """Whether this participant renews the run's claim of its store, which no driver does for it.
+
+        A run that has lost its Ray head stops renewing, so that the next start of its command can use the store.
+        """
         has_head = time.monotonic() < runtime.lease_until
         return has_head and (self._driver_is_gone or self._spec.mesh.joins) and runtime.keeps_report
 
@@ -364,7 +375,7 @@ class ParticipantProcess:
 
     async def _follow_into_lan(self, runtime: ParticipantRuntime) -> None:
         """Listen in the local network once another member does: this one may have been away when a ticket was made."""
-        while all(on_loopback(one.address) for one in runtime.gossip.view.members if one.address):  # noqa: ASYNC110
+        while all(on_loopback(member.address) for member in runtime.gossip.view.members if member.address):  # noqa: ASYNC110
             await asyncio.sleep(SLOW_CHECK_S)
         await self.listen_in_lan()
 
@@ -393,7 +404,7 @@ class ParticipantProcess:
             give_up(reason)
 
     async def _watch_processors(self, runtime: ParticipantRuntime) -> None:
-        """Measure from the first step on: while shards import torch, any machine is busy."""
+        """Measure CPU contention, from the first step on: while shards import torch, any machine is busy."""
         while runtime.log.ended_at is None:
             if runtime.phase() is not RunPhase.STARTING:
                 times = await asyncio.to_thread(read_times, [os.getpid(), *runtime.shard_processes()])

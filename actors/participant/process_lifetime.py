@@ -1,11 +1,14 @@
-"""When the process of a participant ends by itself. Simulated processes ask the same."""
+"""Decides when a participant's process ends by itself: after the run, without any peer, or without its lease.
+
+The process polls `ProcessLifetime.is_over`, and simulated processes use the same rule.
+"""
 
 from __future__ import annotations
 
 from actors.participant.runtime import MAX_QUEUE_S, ParticipantRuntime
 
 CHECK_INTERVAL_S = 0.5
-"""Time between two questions. A longer one delays the end; a shorter one only costs time."""
+"""Time between two polls. A longer one delays the end; a shorter one only costs time."""
 LINGER_S = 12.0
 """After the run has ended here, the process answers questions for this long. With less time a driver may not learn how
 the run ended; with more, the process keeps its memory for longer."""
@@ -19,7 +22,7 @@ MAX_WITHOUT_LEASE_S = 600.0
 
 
 class ProcessLifetime:
-    """Asked regularly, with the monotonic clock.
+    """Tracks how long a process has been alone. It is polled regularly, with the monotonic clock.
 
     Args:
         now: when the process began, in seconds.

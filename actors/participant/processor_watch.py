@@ -1,4 +1,6 @@
-"""Notices that a participant's machine is short of processors.
+"""Detects that a participant's processes wait for CPUs, and reports it to the user.
+
+`ParticipantProcess` regularly passes the result of `read_times` to a `ProcessorWatch`.
 
 Linux counts for each thread how long it ran, and how long it was ready and had no processor. Other systems do not say.
 """
@@ -21,7 +23,9 @@ IDLE_INTERVAL_S = 15.0
 """
 IDLE_SHARE = 0.03
 MIN_WAIT = 0.1
-"""Share of the time. A process that hardly runs may wait longer than it runs, and still delay nobody."""
+"""The share of the time that a wait must exceed. A process that hardly runs may wait longer than it runs, and still
+delay nobody.
+"""
 GROWTH = 1.3
 """The sums are reported again when they have grown by this factor: 50 times in a week."""
 
@@ -69,7 +73,11 @@ def _longest_wait(before: ProcessorTimes, after: ProcessorTimes) -> float:
     longest = 0.0
     for pid, threads in after.threads.items():
         old = before.threads.get(pid, {})
-        spent = [(ran - old[one][0], waited - old[one][1]) for one, (ran, waited) in threads.items() if one in old]
+        spent = [
+            (ran - old[thread][0], waited - old[thread][1])
+            for thread, (ran, waited) in threads.items()
+            if thread in old
+        ]
         ran, waited = max(spent, default=(0.0, 0.0))
         if spent and (waited := max(waited, after.throttled - before.throttled)) > ran:
             longest = max(longest, waited)
@@ -81,7 +89,7 @@ def _total_run(times: ProcessorTimes) -> float:
 
 
 class ProcessorWatch:
-    """Pure: the caller measures every `interval_s`.
+    """Turns measurements into reports of a CPU shortage. It does no I/O: the caller measures every `interval_s`.
 
     Args:
         name: of the participant.
@@ -102,7 +110,7 @@ class ProcessorWatch:
         """The fraction of the time that the participant waits for a processor now; 0 without a shortage."""
 
     def take(self, now: float, times: ProcessorTimes) -> None:
-        """Take a measurement."""
+        """Compare a measurement with the last one, and update `share`, `interval_s` and the reported sums."""
         last = self._last
         self._last = (now, times)
         if last is None:

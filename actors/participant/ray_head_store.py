@@ -13,7 +13,7 @@ _NAMESPACE = NAMESPACE.encode()
 
 
 class RayHeadStore:
-    """The values of one launch. A later run with this id has another `authority`, and a restart another timeline."""
+    """Stores the values of one launch. A later run with this id has another `authority`, a restart another timeline."""
 
     def __init__(self, spec: ParticipantSpec, authority: str) -> None:
         self._head = ray._private.worker.global_worker.gcs_client
@@ -42,7 +42,9 @@ class RayHeadStore:
 
 
 def delete_decisions(run_id: str, authority: str) -> None:
-    """Delete the values of all launches of a run, which a living participant could then fork. Raises RayError."""
+    """Delete the values of all launches of a run. A participant that still lives could then fork it. Raises
+    RayError.
+    """
     head = ray._private.worker.global_worker.gcs_client
     head.internal_kv_del(_run_prefix(run_id, authority).encode(), True, _NAMESPACE, timeout=LEASE_S)
 

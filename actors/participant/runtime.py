@@ -1,4 +1,6 @@
-"""One participant in its mesh, without Ray: gossip, links, shards and storage, and the step protocol once it begins.
+"""Runs one participant in its mesh, without Ray: gossip, links, shards, storage, and then the step protocol.
+
+*Founders* are the participants with which a run begins. They wait for each other, and all others join later.
 
 `ParticipantRuntime` exists from the moment at which the participant listens, `StepDriver` from the moment at which the
 run has begun for it. Events that come earlier wait.
@@ -291,8 +293,9 @@ class ParticipantRuntime:
             return
         if needs_same_store(self.spec):
             await leave_mark(self.spec, self.transport.peer_id)
-        found = [(member.peer_id, member.name, member.stage) for member in first_members(self.gossip.core, founders)]
-        members = listed if len(found) < len(listed) else found
+        gathered = [(member.peer_id, member.name, member.stage) for member in first_members(self.gossip.core, founders)]
+        # After a timeout that an extension tolerates, the run begins with all listed founders, even absent ones.
+        members = listed if len(gathered) < len(listed) else gathered
         self._begin(tuple(Voter(peer_id, 0, name, stage) for peer_id, name, stage in members))
         if needs_same_store(self.spec) and self.protocol is not None:
             await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
@@ -440,7 +443,10 @@ class ParticipantRuntime:
         self.handle(event)
 
     def _wants_initial(self) -> bool:
-        """Whether the run is at commit 0, and this participant has begun it or has no replica to fetch it from."""
+        """Whether the shards need the initial weights.
+
+        They do if the run is at commit 0, and this participant has begun it or has no replica to fetch them from.
+        """
         if self.spec.checkpoint.resumed is not None or self.protocol is None:
             return self.spec.checkpoint.resumed is None
         context = self.protocol.context
@@ -463,7 +469,7 @@ class ParticipantRuntime:
     # Ends
 
     def _broken(self, event: object, error: Exception) -> None:
-        """Handling an event has failed, so nothing that this process holds can be relied on."""
+        """Report an error in handling an event, and ask for a restart: the process's state is no longer reliable."""
         message = getattr(event, "message", event)
         peer = getattr(event, "peer", "")
         sender = f" from {self.gossip.name_of(peer)}" if message is not event else ""
@@ -635,9 +641,9 @@ class ParticipantRuntime:
         )
 
     def fetch_details(self, era: int, step: int, *, among_others: bool = False) -> None:
-        """Ask voters for what the records from a step on lack. A guest's report does without: guests may be thousands.
+        """Ask voters for the missing details of the records from a step on. Guests skip this: they may be thousands.
 
-        `among_others`: a driver asks all participants of its site. Each waits another time, so that few have to fetch.
+        `among_others`: a driver asks all participants of its site. Each waits a different time, so that few fetch.
         """
         if self._steps is None or not self.log.lacking(era, step):
             return

@@ -1,4 +1,8 @@
-"""Finds out before the first step whether the sites of a run see the same store. Otherwise no checkpoint completes."""
+"""Checks before the first step that all sites of a run see the same store. Otherwise no checkpoint could complete.
+
+Each founder (a participant with which the run begins) writes an empty file, its *mark*, and looks for those of the
+others.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ async def leave_mark(spec: ParticipantSpec, peer_id: str) -> None:
 
 
 async def check_marks(spec: ParticipantSpec, context: StepContext, refuse: Callable[[str], None]) -> None:
-    """Look for the mark of each founder that says that it has a store. Each has left it before it says so."""
+    """Call `refuse` if a founder's mark is missing. A founder writes its mark before it says that it has a store."""
     unseen = {peer for peer, _ in spec.founders} - {context.me.peer_id}
     while unseen and context.step <= spec.checkpoint.first_commit and not context.failed:
         await asyncio.sleep(LOOK_S)
@@ -44,7 +48,7 @@ async def check_marks(spec: ParticipantSpec, context: StepContext, refuse: Calla
 
 
 async def _is_there(spec: ParticipantSpec, peer_id: str) -> bool:
-    """A store that fails proves nothing."""
+    """Whether a founder's mark is in the store. A failing store proves nothing, and counts as True."""
     with contextlib.suppress(StoreError):
         return await asyncio.to_thread(lambda: Store.open(spec.checkpoint.url).exists(_mark(spec, peer_id)))
     return True

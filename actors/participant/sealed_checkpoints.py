@@ -1,4 +1,8 @@
-"""What a participant asks of the extension that looks after a sealed run's proofs and keys."""
+"""Declares what a participant needs from the extension that *seals* checkpoints.
+
+A sealed checkpoint is encrypted. Its keys are with *trustees*, who release them against the proofs of the run's
+decisions.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from sharding.extensions import Hook
 
 
 class SealedCheckpoints(Protocol):
-    """Only a participant of a sealed run has one."""
+    """Stores the proofs and fetches the keys of a sealed run. Only a participant of such a run has one."""
 
     def decided(self, proven: ProvenDecision) -> None:
         """Store the proof of a decision, if trustees need it and that is up to this participant."""

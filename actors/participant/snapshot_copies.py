@@ -1,4 +1,9 @@
-"""Drives a participant's `SnapshotKeeper` with its folder and its links, so that no stage depends on one node."""
+"""Copies snapshots between the nodes of a Ray cluster, so that no stage depends on one node's disk.
+
+The pure `SnapshotKeeper` plans which snapshots this participant fetches, deletes and announces. `SnapshotCopies`
+carries that plan out on its folder and links. A *provider* is a peer that has a snapshot and sends its chunks on
+request. A snapshot's *place* is its (timeline, commit).
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ PAUSE_PER_PEER_S = 0.001
 """The pause between two plans, for each peer beyond `FEW_PEERS`. All of them announce each snapshot, and a plan for 64
 stages takes milliseconds. Without a pause, plans would fill the event loop."""
 LOOK_S = 0.05
-"""The time between two looks at whether a snapshot is off the node."""
+"""The time between two polls of whether a snapshot has reached another node."""
 
 
 @dataclass
@@ -123,7 +128,7 @@ class SnapshotCopies:
     # Events
 
     def handle(self, event: events.Received | events.PeerUp | events.PeerLost) -> None:
-        """Take news of a peer, or any message. Guests with tickets are ignored."""
+        """Handle a peer's arrival, loss or message. Guests with tickets are ignored."""
         keeper = self._keeper
         if isinstance(event, events.PeerUp) and not event.ticket:
             keeper.peer_up(event.peer)
@@ -148,12 +153,12 @@ class SnapshotCopies:
                 self._take(event.peer, answer.name, answer.chunk, data)
 
     def folder_changed(self) -> None:
-        """The shards have written or deleted a snapshot."""
+        """Have the folder listed again, because the shards have written or deleted a snapshot."""
         self._is_listed = False
         self._woken.set()
 
     def settled(self) -> None:
-        """The step protocol has handled its events."""
+        """Plan again if the step protocol, which has just handled its events, has changed this participant's state."""
         if self._own_state() != self._state:
             self._woken.set()
 
@@ -188,6 +193,7 @@ class SnapshotCopies:
                     await self._woken.wait()
 
     def _replan(self) -> None:
+        """Make a new plan, send its announcements, wake the fetcher, and tell the step protocol of changed copies."""
         self._state = self._own_state()
         plan = self._plan = self._keeper.plan(self._now(), self._state, sorted(self._files))
         if self._context.ready:
@@ -199,14 +205,18 @@ class SnapshotCopies:
         if self._transfer is not None:
             self._transfer.woken.set()
         safe = self._keeper.spread.safe
-        self._failures = Counter({one: count for one, count in self._failures.items() if one.place >= safe})
-        self._wrong_senders = {one: peers for one, peers in self._wrong_senders.items() if one.place >= safe}
+        self._failures = Counter(
+            {snapshot: count for snapshot, count in self._failures.items() if snapshot.place >= safe}
+        )
+        self._wrong_senders = {
+            snapshot: peers for snapshot, peers in self._wrong_senders.items() if snapshot.place >= safe
+        }
         if (known := self._keeper.spread.known_copies()) != self._known:
             self._known = known
             self._tell(events.CopiesChanged(known))
 
     async def _on_disk[*Arguments, T](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Call the disk in a thread. That cannot be interrupted, so other keepers take over for as long as it hangs."""
+        """Run a disk call in a thread. That cannot be interrupted, so other keepers take over while it hangs."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -226,18 +236,18 @@ class SnapshotCopies:
 
     async def _list(self) -> None:
         self._is_listed = True
-        found = await self._on_disk(self._read_folder)
+        on_disk = await self._on_disk(self._read_folder)
         if needs_copy(self._context):  # shards delete what they cannot load, and it is then fetched again
-            for snapshot in self._files - found:
+            for snapshot in self._files - on_disk:
                 self._failed(snapshot)
-        self._files = found
+        self._files = on_disk
 
     def _read_folder(self) -> set[KeptSnapshot]:
-        found = set()
+        snapshots = set()
         for (stage, timeline, commit), path in all_snapshots(self._spec.states_folder).items():
             with contextlib.suppress(OSError):  # it has just been deleted, or is too short to be a state
-                found.add(KeptSnapshot(stage, timeline, commit, *state_identity(path)))
-        return found
+                snapshots.add(KeptSnapshot(stage, timeline, commit, *state_identity(path)))
+        return snapshots
 
     def _folder_of(self, snapshot: KeptSnapshot) -> SnapshotFolder:
         return SnapshotFolder(self._spec.states_folder, snapshot.stage)
@@ -257,7 +267,8 @@ class SnapshotCopies:
     # Providing and fetching
 
     def _provide(self, peer: str, request: ChunkRequest) -> None:
-        snapshot = next((one for one in self._files if one.digest == request.name), None)
+        """Answer a peer's request for a chunk; with an empty page if the snapshot or the chunk is not here."""
+        snapshot = next((kept for kept in self._files if kept.digest == request.name), None)
         if snapshot is None or not 0 <= request.chunk * SNAPSHOT_BLOCK_BYTES < snapshot.size:
             self._send(peer, page(request, b""), ())
             return
@@ -266,6 +277,7 @@ class SnapshotCopies:
         self._send(peer, answer, ChunkOf(chunks, request.chunk))
 
     def _take(self, peer: str, name: bytes, chunk: int, data: bytes) -> None:
+        """Queue a requested chunk for writing. A chunk of the wrong size drops its provider."""
         transfer = self._transfer
         if transfer is None or name != transfer.snapshot.digest or not transfer.requests.is_owed(chunk, peer):
             return
@@ -331,10 +343,10 @@ class SnapshotCopies:
     def _room_for_next(self, copied: KeptSnapshot) -> int:
         """Return the bytes that a copy leaves free for this participant's next snapshot."""
         waits_for_copy = follows_cost(self._context.setup, SNAPSHOT_INTERVAL)
-        replaces_one = any(one.stage == copied.stage and one.place < copied.place for one in self._files)
+        replaces_one = any(kept.stage == copied.stage and kept.place < copied.place for kept in self._files)
         if waits_for_copy and replaces_one:  # the older commit's files are gone by then
             return 0
-        return max(one.size for one in (copied, *self._files))
+        return max(kept.size for kept in (copied, *self._files))
 
     async def _download(self, transfer: _Transfer, copy: StateCopy) -> bool:
         """Write chunks as they arrive from all providers. Return whether all have."""
@@ -373,13 +385,17 @@ class SnapshotCopies:
         return True
 
     def _is_superseded(self, transfer: _Transfer) -> bool:
-        """A copy is finished although another keeper is chosen meanwhile. Otherwise churn could prevent all copies."""
+        """Whether a transfer is no longer needed.
+
+        The choice of another keeper meanwhile does not end it, or churn could prevent all copies.
+        """
         snapshot = transfer.snapshot
         if transfer.is_to_load or self._plan.load is not None:
             return snapshot != self._plan.load
         return snapshot.place < self._keeper.spread.safe or self._state.is_leaving or self._context.finished
 
     async def _is_intact(self, transfer: _Transfer, copy: StateCopy) -> bool:
+        """Verify a downloaded copy. Report damage, and remember its sender if only one can be the cause."""
         snapshot = transfer.snapshot
         wrong = await self._on_disk(copy.wrong_chunks, snapshot.digest)
         if wrong:
@@ -400,7 +416,10 @@ class SnapshotCopies:
         self._problem = problem
 
     def _not_loadable(self, snapshot: KeptSnapshot, problem: str) -> None:
-        """The snapshot is intact, so another node should take this stage. The report makes the driver look for one."""
+        """Report that this disk refuses the snapshot which the stage needs, and give up after `REPLACEMENT_S`.
+
+        The snapshot is intact, so another node should take this stage. The report makes the driver look for one.
+        """
         if self._refused_since is None:
             self._refused_since = self._now()
             self._report(StateNotStored(self._spec.name, snapshot.commit, problem))

@@ -1,4 +1,8 @@
-"""Whether a run has committed nothing for clearly longer than usual, and what one member knows of the cause."""
+"""Detects a *standstill*, in which a run has committed nothing for clearly longer than usual, and names its cause.
+
+The runtime calls `find_standstill` for each poll and status. The cause is the best that this one member knows: its own
+lease or disk, then an event that it has reported, then a pause, and last the wait that has lasted longest.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,13 @@ from actors.steps.shared.step_state import StepContext
 MIN_S = 10.0
 """A shorter time without a commit is never a standstill."""
 FACTOR = 3.0
-"""Nor is one that is shorter than this many usual steps, unless a fault is known."""
+"""A time shorter than this many usual steps is no standstill either, unless a fault is known."""
 FIRST_STEP_S = 200.0
 """Counts as the usual time until a step is committed, since the first one compiles kernels."""
 USUAL_OF = 16
+"""The number of newest steps whose median is the usual time of a step."""
 VALIDATION_OF = 1024
-"""The newest steps that show how long a step takes, and those among which one with a validation is looked for."""
+"""The number of newest steps that are searched for one with a validation."""
 
 _REPORTED = {
     event.__name__: cause
@@ -44,7 +49,7 @@ _OWN_SHARDS = frozenset({"shard", "apply", "export", "load", "hash"})
 def find_standstill(
     protocol: StepProtocol, log: EventLog, now: float, *, has_lease: bool, disk_error: str
 ) -> Standstill | None:
-    """Return None while the run goes on, has not begun or has ended.
+    """Return the standstill's length and cause; None while the run goes on, has not begun or has ended.
 
     Args:
         protocol: of this participant.
@@ -68,7 +73,10 @@ def find_standstill(
 
 
 def _usual_s(log: EventLog, context: StepContext) -> float:
-    """The median, so that an earlier standstill does not hide this one."""
+    """Return the usual seconds between two commits: those of a round, or of a step with a validation if longer.
+
+    A step counts with the median of the newest ones, so that an earlier standstill does not hide this one.
+    """
     if not log.records:
         return FIRST_STEP_S
     step_s = statistics.median(record.seconds for record in islice(reversed(log.records), USUAL_OF))
@@ -80,12 +88,13 @@ def _usual_s(log: EventLog, context: StepContext) -> float:
 
 
 def _reported(log: EventLog) -> tuple[Cause, str] | None:
+    """Return the cause that the newest relevant event since the last commit names, if any."""
     recent = takewhile(lambda entry: entry[0] > log.progress_event, reversed(log.events))
     return next(((_REPORTED[event.name], event.detail) for _, event in recent if event.name in _REPORTED), None)
 
 
 def _pause(protocol: StepProtocol) -> tuple[Cause, str] | None:
-    """Only the leader knows why it pauses. Each member sees whom it cannot reach."""
+    """Return why the run is paused, if it is. Only the leader knows its reason; others see whom they cannot reach."""
     context = protocol.context
     if not protocol.is_admitted:
         return None
@@ -103,7 +112,7 @@ def _pause(protocol: StepProtocol) -> tuple[Cause, str] | None:
 
 
 def _awaited(context: StepContext, now: float, seconds: float) -> tuple[Cause, str]:
-    """Name the oldest wait. One for this member's own shards is nearer to the cause than those that follow from it."""
+    """Blame the oldest wait. A long wait for this member's own shards comes first, since others follow from it."""
     waits = sorted(context.timeouts.waits(), key=lambda wait: wait.since)
     for wait in waits:
         if wait.kind in _OWN_SHARDS and now - wait.since > seconds / 2:

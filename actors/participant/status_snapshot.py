@@ -1,4 +1,8 @@
-"""The state of the whole run as one participant sees it: members, votes, links and events."""
+"""Builds the `MeshStatus` that `tessera status` shows: the whole run as one participant sees it.
+
+The runtime calls `describe_run`, which reads the members from gossip, the links from the transport, the votes from the
+step protocol and the events from the log. It changes none of them.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ RECENT_SLOTS = 16
 
 
 class DescribedRuntime(Protocol):
-    """What is read of a participant's runtime."""
+    """The part of `ParticipantRuntime` that a status is built from."""
 
     spec: ParticipantSpec
     gossip: GossipDriver
@@ -89,12 +93,15 @@ def describe_run(
         if link.state is not LinkState.STANDBY
     )
     steering = spec.steering.after(protocol.context.decision.changes if protocol else ())
+    commit = 0
+    if protocol:
+        commit = max(0, protocol.context.step if spec.trains else protocol.commit)
     return MeshStatus(
         run_id=spec.run_id,
         phase=runtime.phase(),
         step=protocol.step if protocol else 0,
         total_steps=steering.total_steps if spec.trains else 0,
-        commit=max(0, protocol.context.step if spec.trains else protocol.commit) if protocol else 0,
+        commit=commit,
         observer=spec.name,
         failure=runtime.failure,
         participants=_members(runtime, core, protocol),
@@ -126,7 +133,7 @@ def describe_run(
         view_decision=changes[-1].decision.reference if changes else "",
         stages=spec.layout.stages,
         away=_away(spec, core, protocol),
-        without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
+        without_stage=tuple(sorted(record.name for record in _present(core) if record.stage < 0)),
         snapshot_commit=-1 if copied is None else copied,
         has_outlasted_warning=is_rescued,
         checkpoint=None if saved == NO_CHECKPOINT else saved,
@@ -161,31 +168,36 @@ def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:
 
 
 def _present(core: Membership) -> list[MemberRecord]:
-    return [one for one in core.records.values() if state_of(core, one) not in ("dead", "left")]
+    return [record for record in core.records.values() if state_of(core, record) not in ("dead", "left")]
 
 
 def _away(spec: ParticipantSpec, core: Membership, protocol: StepProtocol | None) -> dict[str, int]:
-    """Gossip forgets those who are away for long, so the first members and the last views are asked, too."""
+    """Return name -> stage of the members that have a stage and are not present.
+
+    Gossip forgets members that are away for long, so the founders and the members that the run expects count too.
+    """
     stages = {name: stage for name, stage, _ in spec.places}
     if protocol is not None and protocol.started:
         context = protocol.context
         known: list[MemberRecord | Voter] = [*core.records.values()]
         known += context.absence.expected_members(context.decision)
-        for one in known:
-            stages[one.name] = -1 if context.decision.is_barred(one.peer_id) else one.stage
-    here = {one.name for one in _present(core)}
+        for member in known:
+            stages[member.name] = -1 if context.decision.is_barred(member.peer_id) else member.stage
+    here = {record.name for record in _present(core)}
     return {name: stage for name, stage in stages.items() if stage >= 0 and name not in here | set(spec.mesh.contacts)}
 
 
 def _newest_events(log: EventLog) -> tuple[Event, ...]:
-    """Each sum of the waits for a processor replaces the one before, and the status has a line for them."""
+    """Return the newest events, without `ProcessorWait`: each replaces the one before, and has its own status line."""
     events = (event for _, event in reversed(log.events) if event.name != ProcessorWait.__name__)
     return tuple(islice(events, MAX_EVENTS_SHOWN))[::-1]
 
 
 def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
-    found = {tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.checks.disputes.items()}
-    return tuple(sorted(found))
+    disputes = {
+        tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.checks.disputes.items()
+    }
+    return tuple(sorted(disputes))
 
 
 def _fewest_people(context: StepContext) -> int:
@@ -199,7 +211,7 @@ def _largest_share(context: StepContext) -> GroupShare:
     model = context.setup.layers
     most, group = largest_share(holdings_of(decision, model), model)
     if not group.startswith(("site-", "delegate-")):
-        names = sorted(one.name for one in decision.members if group_of(decision, one.peer_id) == group)
+        names = sorted(member.name for member in decision.members if group_of(decision, member.peer_id) == group)
         group = ", ".join(names[:3]) or context.name(group)
     return GroupShare(most, group, model.limit)
 
@@ -207,18 +219,31 @@ def _largest_share(context: StepContext) -> GroupShare:
 def _profiles(records: Sequence[CommitRecord]) -> dict[str, StepProfile]:
     """Return what each participant of the newest step spent its time on in all of these steps."""
     names = records[-1].profiles if records else ()
-    return {name: add_profiles(one.profiles[name] for one in records if name in one.profiles) for name in names}
+    return {
+        name: add_profiles(record.profiles[name] for record in records if name in record.profiles) for name in names
+    }
 
 
 def vote_statuses(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, ...]:
     """Return the members of the committed view that vote, or those that do not."""
     context = protocol.context
     view = protocol.context.view
-    members = [one for one in view.members if one.peer_id not in view.removed and view.has_vote(one.peer_id) == voting]
-    lost = context.lost_votes() if voting else context.lost_members() if members else {}
+    members = [
+        member
+        for member in view.members
+        if member.peer_id not in view.removed and view.has_vote(member.peer_id) == voting
+    ]
+    lost: dict[str, str] = {}
+    if voting:
+        lost = context.lost_votes()
+    elif members:
+        lost = context.lost_members()
     guests = set(context.decision.tickets.values())
     return tuple(
-        VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, ""), m.peer_id in guests) for m in members
+        VoteStatus(
+            member.name, member.peer_id, member.generation, lost.get(member.peer_id, ""), member.peer_id in guests
+        )
+        for member in members
     )
 
 
@@ -238,7 +263,7 @@ def _members(
     members = []
     for record in known:
         member = _describe(runtime, core, record, stages[record.stage])
-        if recorded and record.peer_id in contributors:  # its gossip is only its own word
+        if recorded and record.peer_id in contributors:  # a contributor's speed in gossip is only its own claim
             member = replace(member, tokens_per_s=recorded.get(record.name, 0.0))
         if protocol is not None and (role := protocol.context.placement.role_of(record.peer_id)):
             member = replace(member, role=role)
@@ -279,6 +304,7 @@ def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord,
         share=share(spec.model, stage),
         tokens_per_s=measured,
         address=record.addresses[0].removeprefix("tcp:") if record.addresses else "",
+        # A participant that took part in the newest step (it has a hash) without being a source lacks the corpus.
         data_ok=newest is None or record.name in newest.sources or record.name not in newest.hashes,
         incarnation=record.incarnation,
         rtt_ms=None if round_trip is None else round_trip * 1000,

@@ -1,4 +1,4 @@
-"""The loop of a step in real time: `StepDriver` feeds the protocol, and `EffectExecutor` does what it says."""
+"""Runs the step protocol in real time: `StepDriver` feeds it events, and `EffectExecutor` carries out its effects."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects, events
 
 MAX_TICK_S = 0.5
-"""Longest time between two looks at the clock. Longer ones save little; shorter ones notice a stall sooner."""
+"""Longest time between two ticks. Longer ones save little; shorter ones notice a stall sooner."""
 MIN_TICK_S = 0.01
-"""Shortest time between two looks at the clock: deadlines are late by up to this, and the process stays responsive."""
+"""Shortest time between two ticks: deadlines are late by up to this, and the process stays responsive."""
 STALLED_S = 1.0
 """A timer that is late by this much shows that the process did not run. With less, a busy machine looks stopped; with
 more, a participant blames its peers for its own stall."""
@@ -114,7 +114,10 @@ class StepDriver:
         new_effects = protocol.handle(self._clock.monotonic(), event)
         self._broken = False
         for effect in new_effects:
-            for actual in (effect,) if faults is None else self._with_faults(faults, effect, leads=leads):
+            if faults is None:
+                self._executor.execute(effect)
+                continue
+            for actual in self._with_faults(faults, effect, leads=leads):
                 self._executor.execute(actual)
         if protocol.started:
             self._storage.begin()

@@ -5,7 +5,8 @@
     vote.views/SLOT   one of the last changes of view, written once
     vote.views/roster-DIGEST   a roster, whole or as a change of another, written once
 
-A decision with a large roster is stored as its head, with its details.
+A *roster* is a decision's table of members. A decision with a large roster is stored as its *head*, which names the
+roster only by its digest, together with its details.
 Each file is a hash, then msgpack. No limit of messages applies to them.
 """
 
@@ -44,7 +45,7 @@ MAX_CHAIN = 32
 
 @dataclass(frozen=True)
 class StoredRoster:
-    """One of the two."""
+    """The content of a roster's file: either the whole roster in `data`, or its `change` from an earlier one."""
 
     data: bytes = b""
     change: RosterChange | None = None
@@ -79,7 +80,7 @@ class AcceptorNewerError(AcceptorFileError):
 
 
 class AcceptorFile:
-    """One file in the participant's folder, and a folder beside it.
+    """Reads and writes the acceptor state: one file, and a folder beside it for changes of view and rosters.
 
     Args:
         path: of the file.
@@ -99,11 +100,11 @@ class AcceptorFile:
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
         """Digest of a roster that is on disk -> those of the files that it needs."""
         self._last: Roster | None = None
-        """The one that was written or read last."""
+        """The roster that was written or read last. The next one is stored as a change of it."""
 
     def write(self, state: AcceptorState) -> None:
         """Replace the state; it is on disk when this returns. Raises AcceptorStaleError, and keeps the older one."""
-        changes = {str(one.decision.slot): one for one in state.view_changes}
+        changes = {str(proven.decision.slot): proven for proven in state.view_changes}
         before = (self._written, set(self._chains))
         written = set(self._written or ())
         for name in [name for name in changes if name not in written]:
@@ -112,16 +113,17 @@ class AcceptorFile:
                 self._write(self._views / name, _CHANGE, changes[name])
                 written.add(name)
         self._written = written
-        others = tuple(one for name, one in changes.items() if name not in written)
+        others = tuple(proven for name, proven in changes.items() if name not in written)
         try:
             self._write(self._path, _STATE, replace(state, view_changes=others))
         except (OSError, WireError) as error:
             why = getattr(error, "strerror", None) or error
             raise AcceptorStaleError(f"{self._path.parent} cannot be written: {why}") from None
         self._written = written & changes.keys()
-        large = [one.roster.digest for one in _decisions(state) if not one.travels_whole()]
-        needed = {digest for one in large for digest in self._chains.get(one, ())}
+        large = [decision.roster.digest for decision in _decisions(state) if not decision.travels_whole()]
+        needed = {digest for roster in large for digest in self._chains.get(roster, ())}
         self._chains = {digest: chain for digest, chain in self._chains.items() if digest in needed}
+        # Delete the files that the new state no longer needs.
         if (self._written, needed) != before:
             kept = {*changes, *(_name(digest) for digest in needed)}
             with contextlib.suppress(OSError):  # an older change of view does no harm
@@ -166,13 +168,13 @@ class AcceptorFile:
         state: AcceptorState | None = self._read(self._path, _STATE, rosters)
         if state is None:
             return None
-        changes = {one.decision.slot: one for one in state.view_changes}
+        changes = {proven.decision.slot: proven for proven in state.view_changes}
         self._written = set()
         for path in self._views.glob("[0-9]*"):
-            with contextlib.suppress(AcceptorLostError):  # it is no vote: other members can show it, too
-                one = self._read(path, _CHANGE, rosters)
-                if one is not None and one.decision.slot <= state.decision.slot:
-                    changes[one.decision.slot] = one
+            with contextlib.suppress(AcceptorLostError):  # a change of view is no vote, and other members have it too
+                change = self._read(path, _CHANGE, rosters)
+                if change is not None and change.decision.slot <= state.decision.slot:
+                    changes[change.decision.slot] = change
                     self._written.add(path.name)
         return replace(state, view_changes=tuple(changes[slot] for slot in sorted(changes)))
 
@@ -211,17 +213,17 @@ class AcceptorFile:
             plain = msgpack.unpackb(data, strict_map_key=False)
             if plain.get("run_id") != self._run_id:
                 return None
-            if (found := plain.get("format", 1)) > FORMAT:
+            if (file_format := plain.get("format", 1)) > FORMAT:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
-            if found not in (FORMAT, whole_decisions.VOTE_FORMAT):
-                raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
+            if file_format not in (FORMAT, whole_decisions.VOTE_FORMAT):
+                raise AcceptorLostError(f"{path} has format {file_format}, and this Tessera reads format {FORMAT}")
             if (stamp := self._stamp) is not None and path == self._path:
                 is_in_place = stamp.is_in_place(digest) if plain.get("stamped") else vote_files.looks_in_place(path)
                 self.is_copy = not is_in_place
             value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
-            if found == whole_decisions.VOTE_FORMAT:
+            if file_format == whole_decisions.VOTE_FORMAT:
                 return _with_decisions(value, whole_decisions.marked_whole)
-            return _with_decisions(value, lambda one: self._restored(one, rosters))
+            return _with_decisions(value, lambda decision: self._restored(decision, rosters))
         except OSError as error:
             raise AcceptorLostError(f"{path} cannot be read: {error}") from None
         except (WireError, ValueError, TypeError, AttributeError, RecursionError) as error:
@@ -243,7 +245,7 @@ def _name(roster: bytes) -> str:
 
 def _decisions(state: AcceptorState) -> list[Decision]:
     accepted = [state.accepted.decision] if state.accepted is not None else []
-    return [*(one.decision for one in state.view_changes), state.decision, *accepted]
+    return [*(proven.decision for proven in state.view_changes), state.decision, *accepted]
 
 
 def _with_decisions(value: Any, convert: Callable[[Decision], Decision]) -> Any:
@@ -251,7 +253,7 @@ def _with_decisions(value: Any, convert: Callable[[Decision], Decision]) -> Any:
     if isinstance(value, ProvenDecision | Proposal):
         return replace(value, decision=convert(value.decision))
     if isinstance(value, AcceptorState):
-        changes = tuple(_with_decisions(one, convert) for one in value.view_changes)
+        changes = tuple(_with_decisions(proven, convert) for proven in value.view_changes)
         decision = convert(value.decision)
         accepted = _with_decisions(value.accepted, convert)
         return replace(value, view_changes=changes, decision=decision, accepted=accepted)

@@ -1,4 +1,10 @@
-"""A member's folder of a store that members keep: verifies and lists its files, takes copies, and makes room."""
+"""Manages one member's folder of checkpoints, in a run whose members keep them on their own disks.
+
+`KeepingDriver` calls it from a thread. `scan` verifies files against their hashes, and only verified files are
+*listed*, which offers them to other members. `add` writes a received copy, and the last methods delete what is no
+longer needed. A *doubted* file is a listed one that is due to be verified again. A checkpoint that the run has *named*
+is one whose manifest's hash was decided or announced.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +35,7 @@ _ABANDONED_S = 600.0
 
 @dataclass(frozen=True)
 class Spared:
-    """What a member knows when it makes room. `KeptFolder.replaced` turns that into what it may delete."""
+    """The checkpoints to spare when making room. `KeptFolder.replaced` derives from it what may be deleted."""
 
     whole: CheckpointId | None
     """The newest checkpoint of the run of which the members that are present have every file."""
@@ -40,7 +46,7 @@ class Spared:
     resumed: CheckpointId | None = None
     """The checkpoint with which the run has begun."""
     abandoned: Collection[CheckpointId] = ()
-    """The checkpoints of earlier cuts that the training has given up. They go as the run's own do."""
+    """The checkpoints of earlier cuts that the training has given up. They are deleted like the run's own."""
 
     def continues(self, id: CheckpointId) -> bool:
         """Whether a checkpoint is the run's own, or one that has led to its beginning."""
@@ -60,9 +66,9 @@ class KeptFolder:
         self.store = Store.open(url)
         self.path = Path(url)
         self._quota = quota
-        finished = {f"{one}/" for one in pinned}
+        finished = {f"{folder}/" for folder in pinned}
         self._tree = FolderTree(
-            self.path, lambda one: one in finished or (one.count("/") == 2 and one.startswith(f"{TEXTS}/"))
+            self.path, lambda path: path in finished or (path.count("/") == 2 and path.startswith(f"{TEXTS}/"))
         )
         self.files: dict[str, Blob] = {}
         """The files that this process has verified."""
@@ -72,7 +78,7 @@ class KeptFolder:
         self.damaged: list[str] = []
         """The files that were deleted because they were wrong. The caller reports them, and empties the list."""
         self._manifests: dict[CheckpointId, tuple[Manifest, str]] = {}
-        """Each with its hash."""
+        """Checkpoint -> its manifest and that manifest's hash."""
         self._scanned: object = None
         """What the last scan has found, if it left nothing to do."""
         self._index: tuple[Blob, PartIndex] | None = None
@@ -84,7 +90,7 @@ class KeptFolder:
     @property
     def manifests(self) -> dict[CheckpointId, Manifest]:
         """The manifests that the last scan has verified."""
-        return {id: one for id, (one, _) in self._manifests.items() if id.manifest in self.files}
+        return {id: manifest for id, (manifest, _) in self._manifests.items() if id.manifest in self.files}
 
     @property
     def unread(self) -> frozenset[str]:
@@ -135,17 +141,18 @@ class KeptFolder:
             for path in self.files.keys() - paths:
                 self._unlist(path)
         listed = len(self.files)
-        found = {path: place for path in unlisted if (place := place_of(path)) is not None}
-        new = sorted(sorted(found, reverse=True), key=lambda one: found[one].kind)
-        budget = self._verify_new({path: found[path] for path in new if found[path].kind is not Kind.DATA}, budget)
-        self._manifests = {id: one for id, one in self._manifests.items() if id.manifest in self.files}
+        places = {path: place for path in unlisted if (place := place_of(path)) is not None}
+        new = sorted(sorted(places, reverse=True), key=lambda path: places[path].kind)
+        budget = self._verify_new({path: places[path] for path in new if places[path].kind is not Kind.DATA}, budget)
+        self._manifests = {id: entry for id, entry in self._manifests.items() if id.manifest in self.files}
         for id, (manifest, digest) in self._manifests.items():
             if id in named or (named and id < max(named)):
                 self._follow(manifest, digest, named.get(id, digest))
-        data = {path: found[path] for path in new if found[path].kind is Kind.DATA}
+        data = {path: places[path] for path in new if places[path].kind is Kind.DATA}
         self._verify_data(data, needed, budget, is_disk_busy=is_disk_busy)
-        self._delete_abandoned(unlisted - found.keys())
-        self._scanned = state if len(self.files) == listed + len(found) else None
+        self._delete_abandoned(unlisted - places.keys())
+        # If every new file was listed, the next scan can be skipped until the folder or `named` changes.
+        self._scanned = state if len(self.files) == listed + len(places) else None
 
     def _verify_data(
         self,
@@ -155,7 +162,11 @@ class KeptFolder:
         *,
         is_disk_busy: bool,
     ) -> None:
-        """Somebody waits for what has just been written, and for what is needed. The rest may take an hour."""
+        """Verify new data files within a budget of bytes, the most urgent first.
+
+        Files that were just written or are needed come first, since somebody waits for them. The rest may take an
+        hour.
+        """
         unread = self._unread = set(data) if self._unread is None else self._unread & data.keys()
         checkpoints = {id for id, _ in needed}
 
@@ -196,6 +207,7 @@ class KeptFolder:
         return budget
 
     def _judge_again(self, path: str) -> None:
+        """Unlist a changed checkpoint file, so that the next scan verifies it as new. Delete any other changed file."""
         place = place_of(path)
         if place is not None and place.kind in (Kind.DATA, Kind.INDEX, Kind.MANIFEST):
             self._unlist(path)
@@ -216,6 +228,7 @@ class KeptFolder:
             return None
 
     def _note(self, path: str, place: Place, data: bytes) -> None:
+        """List a file if its content is valid for its kind, and delete it as damaged otherwise."""
         try:
             if place.kind is Kind.DATA:
                 self._verify(path, place, data)
@@ -244,7 +257,10 @@ class KeptFolder:
             raise ValueError("it does not have the hashes of its index")
 
     def _follow(self, manifest: Manifest, digest: str, named: str) -> None:
-        """Two members may each have written a manifest of the same parts. All keep the one that the run names."""
+        """Delete a manifest that is not the one the run names, or else the indexes that contradict it.
+
+        Two members may each have written a manifest of the same parts, and all have to keep the same one.
+        """
         if digest != named:
             self.store.delete([manifest.id.manifest])
             self._unlist(manifest.id.manifest)
@@ -252,7 +268,7 @@ class KeptFolder:
         for path in self._wrong_indexes(manifest.id):
             self._discard(path)
             stem = path.removesuffix(".index.json")
-            for name in [one for one in self.files if one.startswith(stem)]:
+            for name in [listed for listed in self.files if listed.startswith(stem)]:
                 self._unlist(name)
 
     def _wrong_indexes(self, id: CheckpointId | None) -> list[str]:
@@ -260,8 +276,12 @@ class KeptFolder:
         if id is None or id not in self._manifests:
             return []
         stages = self._manifests[id][0].stages
-        named = {f"{id.stage(one.stage)}/{part.index_file}": part.index.digest for one in stages for part in one.parts}
-        return [path for path, one in named.items() if path in self.files and self.files[path].digest.hex() != one]
+        named = {
+            f"{id.stage(stage.stage)}/{part.index_file}": part.index.digest for stage in stages for part in stage.parts
+        }
+        return [
+            path for path, digest in named.items() if path in self.files and self.files[path].digest.hex() != digest
+        ]
 
     def _discard(self, path: str) -> None:
         self._tree.expect(path)
@@ -273,7 +293,7 @@ class KeptFolder:
         """Return how many more bytes the folder may take."""
         used = self._listed().total_bytes
         free = self.store.free_bytes()
-        free = 1 << 60 if free is None else free
+        free = 1 << 60 if free is None else free  # unknown counts as unlimited
         return min(free, (self._quota or (free + used) // 2) - used)
 
     def add(self, path: str, data: bytes, *, within_quota: bool) -> None:
@@ -313,7 +333,7 @@ class KeptFolder:
 
     def good(self) -> list[CheckpointId]:
         """Return the checkpoints that have all their small files here and have not diverged, the newest first."""
-        return [one.id for one in catalog(self.store) if one.state is CheckpointState.GOOD]
+        return [entry.id for entry in catalog(self.store) if entry.state is CheckpointState.GOOD]
 
     def tidy(self, policy: RetentionPolicy, spared: Spared) -> None:
         """Delete the replaced checkpoints that the policy does not keep."""
@@ -346,6 +366,6 @@ class KeptFolder:
         for id in checkpoint_ids(self.store):
             if completed and spared.whole is None and not (goes_on and id > max(completed)):
                 continue  # a member that is away may have the manifest of the only whole one
-            is_given_up = id not in spared.live and id not in completed and any(id < one for one in spared.live)
+            is_given_up = id not in spared.live and id not in completed and any(id < live_id for live_id in spared.live)
             if is_given_up and id.timeline >= spared.first_timeline and not self.store.exists(id.manifest):
                 self.store.delete_folder(id.folder)

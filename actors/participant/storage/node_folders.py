@@ -1,4 +1,6 @@
-"""Where a node of a Ray cluster has the checkpoints of a run, and the functions that others call there.
+"""Finds, reads and deletes the checkpoints that a node of a Ray cluster has on its disk.
+
+Other processes have these functions run on the node, for example through `MeshActor.on_disk`. The folders are:
 
     COPIES/origin                       the driver's folder, for which these checkpoints are meant
     COPIES/<participant>/t0000-c.../    a store that the participant keeps
@@ -55,11 +57,11 @@ def private_folder(name: str) -> Path:
 
 def private_copies(name: str = "") -> list[Copies]:
     """Return what this node has of one launch, or of all."""
-    found = []
+    copies = []
     for folder in [private_folder(name)] if name else sorted(private_folder("").glob("*")):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            found.append(_copies_in(folder, os.fsdecode((folder / ORIGIN).read_bytes())))
-    return found
+            copies.append(_copies_in(folder, os.fsdecode((folder / ORIGIN).read_bytes())))
+    return copies
 
 
 def shared_copies(origins: Sequence[str], name: str = "") -> list[Copies]:
@@ -94,17 +96,21 @@ def files_of(folder: Path, path: str) -> list[Path]:
 
 def read_copy(folder: Path, path: str, number: int) -> bytes | None:
     """Return the content of one of those copies; None if there are not so many."""
-    found = files_of(folder, path)
-    return found[number].read_bytes() if number < len(found) else None
+    copies = files_of(folder, path)
+    return copies[number].read_bytes() if number < len(copies) else None
 
 
 def pin(folder: Path, checkpoint: str) -> None:
-    """Link the files of a checkpoint, so that they outlast the participants' retention. Empty: only drop the last.
+    """Hard-link a checkpoint's files, so that the participants' retention cannot delete them meanwhile.
+
+    The checkpoint that was pinned before is released. An empty `checkpoint` only does that.
 
     Without that, a driver's disk that needs longer than `keep_last` intervals would never get a checkpoint.
     """
     shutil.rmtree(folder / _PINNED, ignore_errors=True)
-    for store in _stores(folder) if checkpoint else ():
+    if not checkpoint:
+        return
+    for store in _stores(folder):
         with contextlib.suppress(OSError):  # another participant has the same file, or the disk has no hard links
             shutil.copytree(
                 store / checkpoint, folder / _PINNED / checkpoint, copy_function=os.link, dirs_exist_ok=True

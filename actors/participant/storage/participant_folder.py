@@ -97,7 +97,7 @@ class ParticipantFolder:
         shutil.rmtree(self.scratch, ignore_errors=True)
 
     async def _acquire(self) -> None:
-        """Two processes of one participant would vote twice."""
+        """Lock the folder, with retries. Two processes of one participant would vote twice."""
         for _ in range(MAX_LOCK_TRIES):
             with contextlib.suppress(FileNotFoundError):  # the process before is deleting the folder
                 self.path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -38,7 +38,9 @@ It holds the run's first timeline, since a resume of an invited run has the same
 AWAY = "away"
 """File in the participant's folder: a signal has ended one of its processes, and the run was meant to go on."""
 BINDING = (Prepare, Promise, Accept, Endorsed, Accepted, Heartbeat)
-"""Messages that the next process has to know of. Without heartbeats, a leader that cannot propose is replaced."""
+"""Messages that bind this voter, and so are sent only when its state is on disk. Heartbeats are among them, so that a
+leader that cannot propose is replaced.
+"""
 
 
 def has_begun(folder: Path, first_timeline: int) -> bool:
@@ -52,7 +54,7 @@ def has_begun(folder: Path, first_timeline: int) -> bool:
 
 
 class StableStorage:
-    """A few files in the participant's folder.
+    """Keeps the acceptor state and the markers in the participant's folder, and holds votes back if the disk fails.
 
     Args:
         folder: of the participant; None to keep nothing.

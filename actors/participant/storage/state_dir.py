@@ -1,4 +1,8 @@
-"""Tessera's folders on this machine: keys of run owners, and the state of participants."""
+"""Names Tessera's folders and files on this machine: the keys of run owners, and the state of participants.
+
+All lie below `state_folder()`. A `joined_folder` belongs to a participant that has joined or hosts a run, and most of
+the file names here are those that clubs use inside it. A *door* is an open run's admission server.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ MAILBOX = "club.mail"
 REMOVED = "removed.machines"
 """The file in a `joined_folder` where the command lists whom the log has removed, a name or a peer id on each line."""
 DECLARED_BOX = "declared.box"
-"""Marks the `joined_folder` of a box that its lab has declared."""
+"""Marks the `joined_folder` of a machine that its lab has declared."""
 HEARD = "heard.members"
 """A folder in a `joined_folder`. Until its run has begun, a participant leaves a file for each member who calls."""
 LOCK = "lock"
@@ -88,8 +92,8 @@ def joined_folders(run_id: str) -> list[Path]:
 
     An id such as `club/Ada` also names the participant.
     """
-    found = joined_folder("", "").glob("*/*")
-    return sorted(path for path in found if run_id in ("", path.parent.name, f"{path.parent.name}/{path.name}"))
+    folders = joined_folder("", "").glob("*/*")
+    return sorted(path for path in folders if run_id in ("", path.parent.name, f"{path.parent.name}/{path.name}"))
 
 
 def has_joined() -> bool:
