@@ -23,7 +23,7 @@ _SIGNAL = signal.SIGURG
 
 
 class IdleWorker:
-    """An actor makes one in its constructor, and calls `wake` whenever it gets work.
+    """Lets an idle actor's main thread nap. An actor makes one in its constructor, and calls `wake` for any work.
 
     Without `may_nap`, it stays awake until `allow_naps`.
     """
@@ -68,11 +68,11 @@ def _is_ray_worker() -> bool:
     return bool(ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
 
 
-# The signals that an actor finds blocked if its Ray cluster was started for its run.
+# An actor finds a scheduler's signals blocked if its Ray cluster was started for its run.
 
 
 def unblock_signals() -> None:
-    """Let a scheduler's signals do nothing, if they are blocked. An actor calls this before it starts any thread.
+    """Unblock a scheduler's signals, and handle them by doing nothing. Call it before the actor starts any thread.
 
     A process that a user's part starts would inherit the block, and could then not be terminated. It inherits no
     handler.

@@ -1,4 +1,9 @@
-"""The run's training data at one participant, from which it reads the microbatches that begin there."""
+"""Opens the run's training data at one participant, and reads the microbatches that it originates.
+
+`ShardSupervisor` owns it. The corpus is usable only if its *fingerprint*, a hash of its documents, tokens and samples,
+is the run's. *Steering* is the schedule of settings that the run has changed while training, which can give later steps
+other samples.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +77,7 @@ class ParticipantCorpus:
         return tokens is not None
 
     def steer(self, changes: tuple[Change, ...]) -> None:
-        """Take the run's changes of settings, which may give later steps other samples."""
+        """Apply the run's changes of settings, which may give later steps other samples."""
         if changes != self.steering.changes:
             self.steering = self.steering.after(changes)
             self._follow_steering()

@@ -38,7 +38,7 @@ _Call = Callable[[], object]
 
 @dataclass(frozen=True)
 class _Later:
-    """Stands for the result of a call that has returned a future. A further message with this number brings it."""
+    """A placeholder for the result of a call that returned a future. A later message with this number brings it."""
 
     number: int
 
@@ -102,6 +102,7 @@ def _send(connection: socket.socket, lock: threading.Lock, pieces: Sequence[byte
 
 
 def _answer_now_or_later(call: _Call, number: int, send: Callable[[Sequence[bytes]], object]) -> None:
+    """Run a call and send its result. If that is a future, send a `_Later` now and the result when it is done."""
     futures: list[Future[object]] = []
 
     def begin() -> object:
@@ -175,15 +176,18 @@ def _read_ahead(next_call: Callable[[], _Call | None]) -> Iterator[_Call]:
 
 
 def _answer(call: _Call, *number: int) -> tuple[bytes, ...]:
-    """Return the result and the error of a call. Only our own errors keep their class: others may need torch."""
+    """Run a call, and return the message with its result or error.
+
+    Only our own errors keep their class: unpickling others may need torch.
+    """
     try:
         return _pieces((call(), None, "", *number))
     except BaseException as error:  # a library may raise a panic, or exit
         text = traceback.format_exc()
-        said = ShardFailedError(reason(error))
+        sent_error = ShardFailedError(reason(error))
         with contextlib.suppress(Exception):  # not every error can be made again from its arguments
-            said = pickle.loads(pickle.dumps(innermost_cause(error))) if is_explained(error) else said
-        return _pieces((None, said, text, *number))
+            sent_error = pickle.loads(pickle.dumps(innermost_cause(error))) if is_explained(error) else sent_error
+        return _pieces((None, sent_error, text, *number))
 
 
 class DirectChannel(asyncio.BufferedProtocol):
@@ -238,7 +242,10 @@ class DirectChannel(asyncio.BufferedProtocol):
         return answer
 
     def _pass_on(self, descriptors: Sequence[int]) -> Exception | None:
-        """The socket has room for those of far more jobs than the shards get at a time."""
+        """Send file descriptors to the shard, and return the error if that fails.
+
+        The socket does not fill up: it has room for those of far more jobs than the shards get at a time.
+        """
         assert self._files is not None
         try:
             socket.send_fds(self._files, [b"f"], descriptors)
@@ -265,11 +272,11 @@ class DirectChannel(asyncio.BufferedProtocol):
         _enlarge_buffer(transport.get_extra_info("socket"))
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the place of the next bytes."""
+        """Return the part of the buffer into which asyncio reads next."""
         return memoryview(self._buffer)[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes were read."""
+        """Resolve each answer that the newly read bytes complete."""
         self._filled += nbytes
         while self._filled >= LENGTH.size:
             data = memoryview(self._buffer)[: self._filled]

@@ -153,4 +153,4 @@ class EvaluatingEngine(Protocol):
     """What a shard also needs of an engine that validates with other weights than it trains."""
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Compute with those meanwhile."""
+        """Return a context in which the engine computes with its validation weights."""

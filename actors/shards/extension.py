@@ -18,7 +18,7 @@ PARAMETER = "model."
 
 
 class ShardCall:
-    """The base of such work. It takes its turn among the jobs and operations, and never comes from a peer."""
+    """The base class of an extension's work. It runs in order with jobs and operations, and never comes from a peer."""
 
     on_all_ranks: ClassVar[bool] = True
     """If false, only the tensor parallel ranks of the first data parallel one take part."""

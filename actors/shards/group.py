@@ -1,4 +1,9 @@
-"""The local devices of one participant, as its MeshActor uses them."""
+"""Defines `ShardGroup`, the interface by which the control process uses a participant's devices, and its results.
+
+A *job* is a pass over one microbatch. An *operation* is any other work, such as an update or a save. `RayShardGroup`
+implements the interface with Ray actors, and simulations have their own. A *user's part* is code that the user has
+plugged in, such as a custom loss, block, codec or optimizer.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +122,7 @@ class BuiltStage:
     @property
     def state_length(self) -> int:
         """Number of elements of the state."""
-        return sum(one.elements for one in self.state)
+        return sum(tensor.elements for tensor in self.state)
 
 
 class ShardGroup(Protocol):

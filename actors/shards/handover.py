@@ -58,7 +58,7 @@ def _with_tokens(rows: Array, tokens: range | None) -> Array:
 
 @dataclass(frozen=True)
 class SharedRows:
-    """Says where a contiguous array is, and stands in its place, or in that of some of its tokens."""
+    """The place of a contiguous array in a shared file. It is sent instead of the array, or of some of its tokens."""
 
     file: int
     """The index of its file among those that come with the call."""
@@ -101,10 +101,15 @@ class RankTensors:
 
     def read(self, descriptors: Sequence[int]) -> tuple[Array, ...]:
         """Return the inputs, in memory of this process. Raises OSError."""
-        return tuple(_read(descriptors[one.file], one) if isinstance(one, SharedRows) else one for one in self.tensors)
+        return tuple(
+            _read(descriptors[tensor.file], tensor) if isinstance(tensor, SharedRows) else tensor
+            for tensor in self.tensors
+        )
 
     def write(self, result: JobResult, descriptors: Sequence[int]) -> JobResult | WrittenResult:
-        """Write the tensors of a result into their file. It stays as it is if that is not possible or worth it."""
+        """Write a result's tensors into the result file. Return the result unchanged if that fails or is not worth
+        it.
+        """
         rows = self.part.rows
         is_whole = len(rows) == self.all_rows
         has_rows = all(tensor.shape[:1] == (len(rows),) for tensor in result.tensors)
@@ -116,7 +121,7 @@ class RankTensors:
         for tensor, tokens in zip(result.tensors, self.part.tokens_of(result.tensors), strict=True):
             shape = tensor.shape if tokens is None else (len(tensor), self.part.all_tokens, *tensor.shape[2:])
             row_bytes = tensor.itemsize * math.prod(shape[1:])
-            start = end + -end % _ALIGNMENT
+            start = end + -end % _ALIGNMENT  # `end`, rounded up to a multiple of the alignment
             places.append(SharedRows(self.files - 1, start + rows.start * row_bytes, tensor.dtype.str, shape, tokens))
             end = start + (places[-1].nbytes if is_whole else self.all_rows * row_bytes)
         if end < MIN_SHARED:
@@ -181,7 +186,10 @@ class Handover:
         self._result_file = result_file
 
     def for_rank(self, part: RankPart, *, returns: bool) -> tuple[RankTensors, list[int]]:
-        """Return what a rank gets, and the descriptors that go with it. Only one rank `returns` the same part."""
+        """Return what a rank gets, and the descriptors that go with it.
+
+        returns: whether the rank writes results. Of the ranks that have the same part, only one does.
+        """
         descriptors = list(dict.fromkeys(place[0] for place in self._places if place is not None))
         parts: list[Array | SharedRows] = []
         for tensor, place, tokens in zip(self._tensors, self._places, part.tokens_of(self._tensors), strict=True):
@@ -213,7 +221,7 @@ class Handover:
             )
             return tuple(whole.view_of(memory) for whole in wholes)
         parts = [
-            tuple(one.view_of(memory) if isinstance(one, SharedRows) else one for one in answer.tensors)
+            tuple(tensor.view_of(memory) if isinstance(tensor, SharedRows) else tensor for tensor in answer.tensors)
             for answer in answers
         ]
         if per_row > 1:
@@ -246,7 +254,7 @@ class Handovers:
         return Handover(self.memory, shared, result_file)
 
     def note(self, kind: Hashable, results: tuple[Array, ...]) -> None:
-        """A job has had these results."""
+        """Remember the size of a job's results, to size the result file of the next job of its kind."""
         self._result_bytes[kind] = sum(tensor.nbytes for tensor in results)
 
     async def _shared(self, tensor: Array) -> Array:

@@ -28,7 +28,7 @@ class AccumulatingEngine(Protocol):
 
 
 class KeptGradients:
-    """Gradients that stay in the shard of a stage's only replica; a `KeptGradient` stands for each.
+    """Holds the gradients that stay in the shard of a stage's only replica; a `KeptGradient` stands for each.
 
     All ranks must make the same calls.
 

@@ -18,7 +18,7 @@ MAX_DONORS = 3
 
 
 class KernelFiles:
-    """Its control process and its shards each make one for the participant's folder."""
+    """Reads and writes the kernel files. The control process and the shards each make one for the same folder."""
 
     def __init__(self, participant_folder: str) -> None:
         self._folder = Path(participant_folder) / "kernels"

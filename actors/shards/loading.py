@@ -14,7 +14,10 @@ from actors.shards.forking import HUGE_PAGES
 
 @contextmanager
 def without_collection() -> Iterator[None]:
-    """Imports make a million objects that stay. Collecting them takes a fifth of the time."""
+    """Suspend garbage collection, and freeze all objects afterwards.
+
+    Imports make a million objects that stay, and collecting them would take a fifth of the time.
+    """
     gc.disable()
     try:
         yield

@@ -1,4 +1,9 @@
-"""The free memory of a machine and its GPUs, and whether stages fit into it."""
+"""Measures the free memory of a machine and its GPUs, and estimates whether stages fit into it.
+
+`shortage` compares the estimates for some participants with what is free. A participant calls `stage_capacity` when it
+starts, so that leaders give it only stages that fit. The estimates build on `estimate_memory`, and add what direct
+links and extensions need.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ class FreeMemory:
     gpus: tuple[int, ...] = ()
     """The free memory of each GPU."""
     has_bf16: bool = True
-    """Whether all of them have tensor cores for it. Else `local.dtype=auto` may mean fp32."""
+    """Whether all GPUs have tensor cores for bf16. Otherwise `local.dtype=auto` may mean fp32."""
     has_nvlink: bool = False
     """Whether NVLink connects them, for which NCCL takes more memory."""
 
@@ -74,7 +79,7 @@ _REPLICA_COUNTS: Hook[Callable[[Sections], tuple[int, int] | None]] = Hook("acto
 
 @dataclasses.dataclass(frozen=True)
 class Shortage:
-    """Something that is too small for the participants that will use it."""
+    """A GPU or a machine's memory that is too small for the participants that will use it."""
 
     needed: float
     """The needed memory, in bytes."""
@@ -114,27 +119,34 @@ def linked_memory(run: ParticipantSections, stage: StageSpec, *, uses_nccl: bool
     """
     layout = run.layout
     replicas = max(layout.replicas, layout.max_replicas) + layout.spares
-    average = (replicas > 1) * FP32 * math.ceil(trained_parameters(run.model, stage) / run.local.world_size)
-    neighbours = (not stage.embedding) + (not stage.head)
+    average = 0
+    if replicas > 1:
+        average = FP32 * math.ceil(trained_parameters(run.model, stage) / run.local.world_size)
+    neighbours = (not stage.embedding) + (not stage.head)  # the stages before and after this one
     tokens = run.local.rank_tokens(run.train.microbatch_size, run.train.seq_len)
-    boundary = max(0, stage.index - stage.head)
+    boundary = max(0, stage.index - 1 if stage.head else stage.index)  # the last stage has only the one before it
     result = tokens * boundary_bytes_per_token(run.codec.at(boundary), run.model, Direction.FORWARD)
-    results = bool(neighbours) * math.ceil(result) * (kept_for_checks(run) + most_in_flight(run))
+    held_results = kept_for_checks(run) + most_in_flight(run)
+    results = math.ceil(result) * held_results if neighbours else 0
+    # Two directions for each peer: the other replicas of this stage, and all replicas of its neighbours.
     channels = 2 * min(MAX_PEERS, replicas - 1 + neighbours * replicas)
-    return average + results + uses_nccl * channels * CHANNEL_BYTES
+    nccl_buffers = channels * CHANNEL_BYTES if uses_nccl else 0
+    return average + results + nccl_buffers
 
 
 def _with_links(
     estimate: MemoryEstimate, run: ParticipantSections, stage: StageSpec, linked: int, *, on_gpu: bool
 ) -> MemoryEstimate:
-    """The machine keeps its room for an average, which takes the transport if a link fails."""
+    """Add the memory of direct links to an estimate.
+
+    The machine keeps its room for an average, which goes through the transport if a direct link fails.
+    """
     if on_gpu:
         return MemoryEstimate(estimate.machine, dataclasses.replace(estimate.gpu, averaging=linked))
     machine = estimate.machine
     compiles = trained_parameters(run.model, stage) // run.local.world_size >= COMPILED_FROM
-    machine = dataclasses.replace(
-        machine, imports=machine.imports + compiles * COMPILER, averaging=max(machine.averaging, linked)
-    )
+    imports = machine.imports + COMPILER if compiles else machine.imports
+    machine = dataclasses.replace(machine, imports=imports, averaging=max(machine.averaging, linked))
     return MemoryEstimate(machine, estimate.gpu)
 
 
@@ -180,17 +192,19 @@ def stage_memory(
 def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:
     """Return what is too small for these participants, or None."""
     estimates = [(spec, participant_memory(spec if free.has_bf16 else _on_old_cards(spec))) for spec in group]
-    cards = sorted(free.gpus, reverse=True)
+    gpus = sorted(free.gpus, reverse=True)
     taken = 0.0
-    for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
-        # At best, the largest shards get the emptiest cards. With unequal shares, the estimate is that of the largest.
+    largest_first = sorted(estimates, key=lambda pair: -pair[1].gpu.total) if gpus else []
+    for spec, estimate in largest_first:
+        # At best, the largest shards get the emptiest GPUs. With unequal shares, the estimate is that of the largest.
         taken += spec.needs.gpus * spec.local.full_size_gpus
-        available = cards[min(len(cards), math.ceil(taken - 1e-6)) - 1] * spec.needs.gpus
-        on_card = estimate.gpu.total
+        # The shard's share of the last GPU that is taken so far. 1e-6 absorbs rounding in the sum of the shares.
+        available = gpus[min(len(gpus), math.ceil(taken - 1e-6)) - 1] * spec.needs.gpus
+        on_gpu = estimate.gpu.total
         if free.has_nvlink and spec.needs.gpus >= 1:  # ranks that share a GPU do not use NCCL
-            on_card += nvlink_bytes(spec.local.world_size)
-        if on_card > available:
-            return Shortage(on_card, available, "a GPU")
+            on_gpu += nvlink_bytes(spec.local.world_size)
+        if on_gpu > available:
+            return Shortage(on_gpu, available, "a GPU")
     needed = sum(estimate.machine.total * spec.local.world_size for spec, estimate in estimates)
     return Shortage(needed, free.machine, "the memory") if needed > free.machine else None
 
@@ -200,7 +214,7 @@ def _on_old_cards(spec: ParticipantSpec) -> ParticipantSpec:
 
 
 def without_bf16(run: Sections) -> LocalConfig:
-    """Return the local settings with the type that they mean on cards without tensor cores for bf16."""
+    """Return the local settings with the dtype that they mean on GPUs without tensor cores for bf16."""
     return dataclasses.replace(run.local, dtype=run.local.compute_type(run.model.dtype, has_bf16=False))
 
 

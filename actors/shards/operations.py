@@ -53,27 +53,30 @@ WRITES = (effects.ExportState, effects.SaveSnapshot, effects.SavePart, effects.F
 
 def combine(answers: Sequence[Answer]) -> Answer:
     """Return one answer for all ranks: the first failure, the norm of all parts, or what the first rank answers."""
-    given = [answer for answer in answers if answer is not None]
-    if failed := [answer for answer in given if isinstance(answer, TRANSFERS) and answer.failure is not None]:
-        return max(failed, key=lambda answer: bool(answer.failure and answer.failure.peer))  # the others only follow
-    first = next((answer for answer in given if isinstance(answer, FAILURES)), given[0] if given else None)
+    answered = [answer for answer in answers if answer is not None]
+    if failed := [answer for answer in answered if isinstance(answer, TRANSFERS) and answer.failure is not None]:
+        # Prefer a failure that names a peer: the other ranks' failures only follow from it.
+        return max(failed, key=lambda answer: bool(answer.failure and answer.failure.peer))
+    first = next((answer for answer in answered if isinstance(answer, FAILURES)), answered[0] if answered else None)
     if isinstance(first, events.GradientExported) and isinstance(first.values, KeptGradient):
-        exports = [answer for answer in given if isinstance(answer, events.GradientExported)]
+        exports = [answer for answer in answered if isinstance(answer, events.GradientExported)]
         squares = sum(export.values.sum_of_squares for export in exports if isinstance(export.values, KeptGradient))
         has_room = all(export.has_room for export in exports)
         return dataclasses.replace(first, values=KeptGradient(first.values.number, squares), has_room=has_room)
     if isinstance(first, events.GradientAveraged):
-        parts = [answer for answer in given if isinstance(answer, events.GradientAveraged)]
+        parts = [answer for answer in answered if isinstance(answer, events.GradientAveraged)]
         squares = sum(part.sum_of_squares for part in parts)
         checksum = sum(part.checksum for part in parts) % 2**64
         return events.GradientAveraged(first.number, squares, checksum, sum(part.nbytes for part in parts))
     if isinstance(first, events.TensorFetched):
-        nbytes = sum(answer.nbytes for answer in given if isinstance(answer, events.TensorFetched))
+        nbytes = sum(answer.nbytes for answer in answered if isinstance(answer, events.TensorFetched))
         return dataclasses.replace(first, nbytes=nbytes)
     if isinstance(first, events.GradientExported):
-        squares = sum(answer.squares for answer in given if isinstance(answer, events.GradientExported))
+        squares = sum(answer.squares for answer in answered if isinstance(answer, events.GradientExported))
         return dataclasses.replace(first, squares=squares)
     if isinstance(first, events.Recomputed):
-        shares = [answer for answer in given if isinstance(answer, events.Recomputed)]
-        return events.Recomputed(first.number, sum(one.claimed for one in shares), sum(one.own for one in shares))
+        shares = [answer for answer in answered if isinstance(answer, events.Recomputed)]
+        return events.Recomputed(
+            first.number, sum(share.claimed for share in shares), sum(share.own for share in shares)
+        )
     return first

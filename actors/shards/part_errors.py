@@ -1,5 +1,7 @@
 """Tells an exception in a user's part from a lack of memory, a fault of the hardware, and a bug of Tessera.
 
+A *part* is code that the user has plugged in: a custom loss, block, codec or optimizer. `Shard` runs its passes and
+updates inside a `PartErrorWatch`, so that the user sees which part has failed, with its traceback.
 An exception is a part's if its traceback passes through one of the modules that call such parts.
 """
 
@@ -37,7 +39,7 @@ class PartErrorWatch:
         self._is_out_of_step = False
         """Whether this rank has left a pass early, so that other ranks may still wait in its collective calls."""
         self.failure: PartFailure | None = None
-        """That of the last pass, if it has one and has returned."""
+        """The failure of the last pass, if it had one and has returned."""
         self.on_error: Callable[[Exception], None] = lambda error: None
         """Gets each exception of a part. A simulation raises it again in the user's test."""
 
@@ -72,7 +74,7 @@ class PartErrorWatch:
                 raise noted.error
 
     def work_discarded(self) -> None:
-        """All ranks are about to forget their passes."""
+        """Allow passes again, because all ranks are about to discard theirs."""
         self._is_out_of_step = False
 
     @contextmanager
@@ -86,7 +88,7 @@ class PartErrorWatch:
             raise PartFailedError(failure, False) from None
 
     def _failure_of(self, error: Exception) -> PartFailure | None:
-        """Return None for an exception that is not a part's."""
+        """Describe a part's exception as a `PartFailure`; return None for any other exception."""
         namespaces = [frame.f_globals for frame, _ in traceback.walk_tb(error.__traceback__)]
         modules = [namespace.get("__name__", "") for namespace in namespaces]
         called_kinds = [namespace.get(CALLS_PART, "") for namespace in namespaces]

@@ -40,6 +40,7 @@ def lower_priority() -> None:
     wanted = os.environ.get(_SHARDS, "")
     niceness = int(wanted) if wanted.isdecimal() else SHARD_NICENESS
     # On Linux each thread has its own niceness, and passes it on to those that it starts.
-    for target in [thread.id for thread in psutil.Process().threads()] if sys.platform == "linux" else [0]:
+    targets = [thread.id for thread in psutil.Process().threads()] if sys.platform == "linux" else [0]
+    for target in targets:
         with contextlib.suppress(OSError):  # the thread has ended
             os.setpriority(os.PRIO_PROCESS, target, max(niceness, os.getpriority(os.PRIO_PROCESS, target)))

@@ -1,6 +1,8 @@
-"""The process of one local device, without Ray: builds the stage engine, and paces its jobs.
+"""Runs one shard's process, without Ray: builds the stage's engine, and runs, times and paces its work.
 
-It imports torch only when it builds, since variables have to be set before.
+`ShardActor` and the shard's socket forward their calls to `ShardProcess`, which leaves the computation to `Shard`.
+*Pacing* means sleeping after a job, to emulate a slower device or keep to the owner's `limits.compute_share`.
+This module imports torch only when it builds, since environment variables have to be set before.
 """
 
 from __future__ import annotations
@@ -80,7 +82,10 @@ _EXTENSIONS: Hook[Callable[[ParticipantSpec, LocalConfig], ShardExtension | None
 
 
 def _keep_compiled_code() -> None:
-    """torch's own cache is among the temporary files, which a reboot deletes. It remains if ours cannot be made."""
+    """Point torch's cache of compiled code to a lasting folder, since a reboot deletes its default one.
+
+    The default stays if that folder cannot be made.
+    """
     if COMPILED_CODE in os.environ:
         return
     with suppress(OSError, UnusableFolderError):
@@ -201,7 +206,7 @@ class ShardProcess:
                 )
         self._shard = Shard(spec, self._rank, engine, self._direct)
         self._stopwatch = engine.stopwatch
-        state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
+        state = tuple(TensorSlice.of(tensor) for tensor in engine.state_inventory())
         length = engine.gradient_length
         hash_ = self._shard.hash_of_new_state() if spec.trains else engine.parameter_hash()
         peak = engine.peak_flops()
@@ -316,8 +321,10 @@ class ShardProcess:
         return ShardTimes(**seconds, peak_memory=self._engine.peak_memory())
 
     def _pace(self, job: Job, began: float) -> None:
-        """Wait as long as the emulated device, the owner's share or an injected fault requires. Codecs take their own
-        time."""
+        """Wait as long as the emulated device, the owner's share or an injected fault requires after a job.
+
+        The caller leaves the codec's time out of `began`, so that it comes on top.
+        """
         train = self._spec.train
         self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
 
@@ -354,7 +361,10 @@ class ShardProcess:
         return answer
 
     def _offer_kernels(self) -> None:
-        """Do it once they are complete. Blocks that are compiled as a whole are so only after their first passes."""
+        """Offer the compiled kernels to newcomers, once they are complete.
+
+        Blocks that are compiled as a whole are complete only after their first passes.
+        """
         from sharding.model.kernel_cache import used_kernels
 
         compilation = self._engine.compilation
@@ -373,7 +383,9 @@ class ShardProcess:
         return self._tracer.during(operation.step, "update" if is_update else "export gradient", ends_step=is_update)
 
     def _export(self, request: ExportGradient, part: SharedPart, room: SharedPart | None) -> GradientExported:
-        """The answer's arrays are empty, since the control process has their memory."""
+        """Export the gradient into shared memory. The answer's arrays are empty: the control process has that
+        memory.
+        """
         codes = None
         if room is not None and request.rounding is not None:
             codes = self._code_buffers.open(room).view(np.uint8)[: request.rounding.size]

@@ -1,4 +1,9 @@
-"""Adds up what a participant spends its time on, from one report to the next."""
+"""Measures what a participant spends its time on: computing, waiting for links, and waiting for peers.
+
+`ShardSupervisor` reports each job and operation to the `StepProfiler`, and the step protocol takes a `StepProfile` for
+each of its reports. A *line* is one direction of the participant's network connection: its uplink or downlink. Some
+steps also get a *timeline*, which shows what devices and lines did in each slice of time.
+"""
 
 from __future__ import annotations
 
@@ -173,7 +178,7 @@ class StepProfiler:
     # Called by the supervisor of the shards
 
     def built(self, spec: ParticipantSpec, peak_flops: float) -> None:
-        """New shards are built, which count from zero."""
+        """Start counting from zero for shards that were just built."""
         self._peak_flops = peak_flops
         self._job_flops = float(spec.train.microbatch_size * forward_flops(spec.model, spec.stage, spec.train.seq_len))
         backward = backward_cost(spec.model, spec.stage, spec.train.seq_len)
@@ -182,7 +187,7 @@ class StepProfiler:
 
     @contextmanager
     def working(self, *, update: bool = False) -> Iterator[None]:
-        """The shards have a job or an operation as long as this lasts. `update`: an update, or a gradient's export."""
+        """Count the shards as busy during the block. `update`: they work on an update, or a gradient's export."""
         self._settle()
         self._working += 1
         self._updating += update
@@ -194,7 +199,7 @@ class StepProfiler:
             self._updating -= update
 
     def begin(self, *, averaging: bool, step: int = 0) -> None:
-        """The participant begins to average in a step, or to compute microbatches."""
+        """Record that the participant begins to average in a step, or to compute microbatches."""
         self._settle()
         if not 0 <= step - self._step < self._interval:  # it has fetched the parameters, and missed the beginning
             self._timeline = None
@@ -205,7 +210,7 @@ class StepProfiler:
         self._averaging = averaging
 
     def begin_step(self, step: int) -> None:
-        """The step before this one is decided."""
+        """Begin a step, whose predecessor was just decided, and start its timeline if one is due."""
         self.begin(averaging=False, step=step)
         self._step = step
         has_timeline = is_due(TIMELINE_EVERY, step - 1, self._interval)
@@ -215,7 +220,7 @@ class StepProfiler:
             line.fade()
 
     def computed(self, job: Job, result: JobResult) -> None:
-        """A job has ended."""
+        """Add a finished job's FLOPs and times."""
         self._flops += self._job_flops * self._passes[job.kind]
         self._times = result.times
         if self._timeline is not None:
@@ -229,7 +234,7 @@ class StepProfiler:
         """Return the seconds that microbatches have used this participant's uplink and downlink since the last call."""
         seconds = self._for_microbatches
         self._for_microbatches = [0.0, 0.0]
-        up, down = (one and one * line.own_share() for one, line in zip(seconds, self._lines, strict=True))
+        up, down = (used_s and used_s * line.own_share() for used_s, line in zip(seconds, self._lines, strict=True))
         return up, down
 
     def _settle(self) -> None:
@@ -305,7 +310,7 @@ class StepProfiler:
             sent += max(0, link.sent_bytes - old.sent_bytes)
             received += max(0, link.received_bytes - old.received_bytes)
             arriving.append((link.name, link.arriving_s - old.arriving_s))
-        return sent, received, nlargest(MAX_SENDERS, arriving, key=lambda one: one[1])
+        return sent, received, nlargest(MAX_SENDERS, arriving, key=lambda sender: sender[1])
 
 
 def _line_seconds(nbytes: int, mbps: float) -> float:

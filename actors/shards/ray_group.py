@@ -83,13 +83,13 @@ def _row_length(tensors: tuple[Array, ...]) -> int:
 
 
 def _part_error(errors: list[BaseException | None]) -> PartFailedError | None:
-    """Return the exception of a part, if a rank has one. They can go on only if all have left at the same place."""
+    """Return the error of a user's part, if a rank has one. The ranks can go on only if all have failed alike."""
     causes = [innermost_cause(error) for error in errors if error is not None]
-    found = [cause for cause in causes if isinstance(cause, PartFailedError)]
-    if not found:
+    part_errors = [cause for cause in causes if isinstance(cause, PartFailedError)]
+    if not part_errors:
         return None
-    first = found[0]
-    are_in_step = len(found) == len(errors) and all(other.failure == first.failure for other in found)
+    first = part_errors[0]
+    are_in_step = len(part_errors) == len(errors) and all(other.failure == first.failure for other in part_errors)
     return PartFailedError(first.failure, first.can_go_on and are_in_step)
 
 
@@ -151,7 +151,7 @@ class RayShardGroup:
         self._times = ShardTimes()
         self._vectors = SharedVectors()
         self._code_buffers = SharedVectors()
-        """The memory for parts that a card rounds. It takes none unless one does."""
+        """The memory for gradients that a GPU quantises for the average. It is allocated only when one does."""
         self._order = asyncio.Lock()
         """A lock that is held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
@@ -218,14 +218,14 @@ class RayShardGroup:
             )
         built: list[BuiltStage] = await self._answers(self._call_all("build", endpoint))
         self._is_built = True
-        self._gradient_length = sum(one.gradient_length for one in built)
-        processes = tuple(process for one in built for process in one.processes)
-        peak_flops = sum(one.peak_flops for one in built)
-        devices = tuple(device for one in built for device in one.devices)
+        self._gradient_length = sum(rank.gradient_length for rank in built)
+        processes = tuple(process for rank in built for process in rank.processes)
+        peak_flops = sum(rank.peak_flops for rank in built)
+        devices = tuple(device for rank in built for device in rank.devices)
         whole = dataclasses.replace(
             built[0], gradient_length=self._gradient_length, processes=processes, peak_flops=peak_flops, devices=devices
         )
-        whole = dataclasses.replace(whole, stack_files=tuple(file for one in built for file in one.stack_files))
+        whole = dataclasses.replace(whole, stack_files=tuple(file for rank in built for file in rank.stack_files))
         return whole if self._spec.direct is None else _with_endpoint(whole, built)
 
     async def _open_channels(self, listen: str, channels: dict[int, DirectChannel]) -> None:
@@ -236,10 +236,11 @@ class RayShardGroup:
                     channels[rank] = await DirectChannel.open(path)
 
     async def run(self, job: Job, tensors: tuple[Array, ...]) -> JobResult:
-        """Run a job on these tensors; its own payload is not used."""
+        """Divide a job's tensors among the ranks, run it, and join their results. The job's own payload is not used."""
         local = self._local
         weights = (1.0,) * local.row_ranks
         sequences = proportional_ranges(len(tensors[0]), weights) if tensors else (range(0),) * len(weights)
+        # The ranks that share the same rows divide their tokens.
         per_row = len(self._senders) // local.row_ranks
         all_tokens = _row_length(tensors)
         tokens = even_ranges(all_tokens, per_row) if per_row > 1 else (None,) * local.context_parallel
@@ -259,7 +260,7 @@ class RayShardGroup:
                 raise
             seconds = time.monotonic() - began
             return JobResult((), 0.0, seconds, self._times, not_finite=NotFinite.RESULT, failure=error.failure)
-        answers = [one.result if isinstance(one, WrittenResult) else one for one in returned]
+        answers = [answer.result if isinstance(answer, WrittenResult) else answer for answer in returned]
         results = answers[:: local.tensor_parallel * local.context_parallel]  # these have the loss of their whole rows
         times = self._times = max((answer.times for answer in answers), key=lambda times: times.total)
         for place in (NotFinite.RESULT, NotFinite.INPUT):  # one rank's bad result spoils the work of all
@@ -278,6 +279,7 @@ class RayShardGroup:
         self._handovers.note(kind, tensors)
         if local.row_ranks * per_row == 1:
             return dataclasses.replace(first, tensors=tensors)
+        # The microbatch's loss is the mean of the ranks' losses, weighted by their numbers of rows.
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds = max(result.seconds for result in results)
         size = max(answer.size for answer in answers)
@@ -316,7 +318,7 @@ class RayShardGroup:
         return answer
 
     async def _written(self, method: str, operation: Operation) -> list[Any]:
-        """Wait for what `execute` has begun."""
+        """Wait for the write or hash that `execute` has begun on each rank."""
         self._raise_if_closed()  # the processes may have another stage by now
         calls = [asyncio.ensure_future(getattr(actor, method).remote(operation)) for actor in self._actors]
         self._writes.update(calls)
@@ -354,7 +356,7 @@ class RayShardGroup:
         """Return the memory into which a single shard may round the gradient that it exports."""
         if not isinstance(operation, ExportGradient) or operation.rounding is None or len(self._actors) > 1:
             return None
-        return self._code_buffers.new(-(-operation.rounding.size // FP32))
+        return self._code_buffers.new(-(-operation.rounding.size // FP32))  # bytes as float32 values, rounded up
 
     def _execute(self, operation: Operation, vector: Float32 | None, codes: Float32 | None = None) -> list[Any]:
         if vector is None:
@@ -397,9 +399,9 @@ class RayShardGroup:
         finished, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_EXCEPTION)
         if others:
             await asyncio.wait(others, timeout=DEATH_NOTICE_S)
-        errors = [one.exception() if one.done() else None for one in waiting]
-        for one in others:
-            one.cancel()
+        errors = [future.exception() if future.done() else None for future in waiting]
+        for future in others:
+            future.cancel()
         for rank, error in enumerate(errors):
             if isinstance(error, ray.exceptions.RayActorError | ChannelClosedError):
                 raise ShardLostError(self._lost(rank)) from None
@@ -408,7 +410,7 @@ class RayShardGroup:
         for rank, error in enumerate(errors):
             if error is not None and waiting[rank] in finished:
                 raise ShardFailedError(f"shard {rank}: {reason(error)}") from error
-        return [one.result() for one in waiting]
+        return [future.result() for future in waiting]
 
     def _lost(self, rank: int) -> str:
         return f"lost shard {rank} of {self._spec.name} (stage {self._spec.stage.index}): its process died"

@@ -1,4 +1,8 @@
-"""A twin's pass on one device: compute a microbatch again, and project its results and the claimed ones.
+"""Recomputes a microbatch on one device, to check another replica's results.
+
+This replica, the *twin*, gets the microbatch's inputs and the output and input gradient that the other replica has
+claimed. It computes both again, without counting the microbatch. The claimed and the own results are each reduced to a
+few random *projections*, which are small enough to send and compare.
 
 Legend: B batch, T tokens, K channels that travel, P projections.
 """
@@ -61,11 +65,14 @@ class TwinEngine(Protocol):
         """Return a copy of the trained weights."""
 
     def using_weights(self, weights: Any = None) -> AbstractContextManager[None]:
-        """Compute with such a copy meanwhile; by default with the weights with which the round began."""
+        """Return a context in which passes use such a copy; by default the weights with which the round began."""
 
 
 def cost_of(request: Recompute) -> float:
-    """Return its share of the work for a microbatch; see `PipelineSchedule.cost`. No weight gets a gradient."""
+    """Return a recomputation's share of a microbatch's work; see `PipelineSchedule.cost`.
+
+    A forward pass is a third, and so is a backward pass in which no weight gets a gradient.
+    """
     return (2 if request.returned else 1) / 3
 
 
@@ -81,21 +88,23 @@ def recompute(
         return Recomputed(request.number, *np.full((2, 2, PROJECTIONS), np.nan))
     place = spec.local.place_of(rank)
     rows = proportional_ranges(len(request.given[0]), (1.0,) * spec.local.row_ranks)[place.rows]
-    given, sent, gradient, returned = (
+    # The stage's input, its claimed output, the gradient that it got, and the input gradient that it claimed.
+    inputs, sent, gradient, returned = (
         tuple(array[rows.start : rows.stop] for array in arrays)
         for arrays in (request.given, request.sent, request.gradient, request.returned)
     )
     if direct is not None:
-        given, sent, gradient, returned = map(direct.peek, (given, sent, gradient, returned))
-    x, labels_BT, counted = split_labels(given)
-    labels = slice(len(x) - len(given), None)
+        inputs, sent, gradient, returned = map(direct.peek, (inputs, sent, gradient, returned))
+    x, labels_BT, counted = split_labels(inputs)
+    labels = slice(len(x) - len(inputs), None)
     y = sent[: labels.start]
-    # Of all sequences, since it decides whether there is a backward pass, in which the ranks wait for each other.
+    # Check that the labels were passed on unchanged. This looks at all sequences, not only this rank's, since it
+    # decides whether there is a backward pass, in which the ranks wait for each other.
     keeps_labels = not sent or (
-        sent[-1].ndim == given[-1].ndim
+        sent[-1].ndim == inputs[-1].ndim
         and all(map(np.array_equal, request.sent[labels], request.given[labels], strict=False))
     )
-    keeps_labels &= all(answers_tokens(one, labels_BT.shape[1]) for one in (gradient, returned))
+    keeps_labels &= all(answers_tokens(message, labels_BT.shape[1]) for message in (gradient, returned))
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
     if spec.stage.head:
         train = spec.train
@@ -106,22 +115,27 @@ def recompute(
     perturb = partial(_perturbed, noise) if request.perturbed else None
     on_device = nullcontext() if direct is None else direct.sending_from_device()
     with engine.using_weights() if request.common else nullcontext(), on_device:
-        results = engine.recompute(request.step, x, labels_BT, backward, perturb, request.index, columns_in(given))
+        results = engine.recompute(request.step, x, labels_BT, backward, perturb, request.index, columns_in(inputs))
     if place.tensor or place.context:
         return None
     claimed_2P, own_2P = np.zeros((2, 2, PROJECTIONS))
-    for way, (theirs, ours) in enumerate(zip((y, returned), results, strict=True)):
+    # Direction 0 compares the stage's output, and direction 1 its input's gradient.
+    for direction, (theirs, ours) in enumerate(zip((y, returned), results, strict=True)):
         if ours and direct is not None and ours[0].ndim == 3:  # scores are in the machine's memory
             claimed = theirs[0] if keeps_labels else ours[0] * np.nan
-            claimed_2P[way], own_2P[way] = direct.project(claimed, ours[0], [seed, way], rows.start, by_token=not way)
+            claimed_2P[direction], own_2P[direction] = direct.project(
+                claimed, ours[0], [seed, direction], rows.start, by_token=not direction
+            )
         elif ours:
-            own_BTK = engine.values_of(request.step, ours, labels_BT, is_gradient=bool(way))
+            own_BTK = engine.values_of(request.step, ours, labels_BT, is_gradient=bool(direction))
             claimed_BTK = own_BTK * np.nan
             if keeps_labels:
-                claimed_BTK = engine.values_of(request.step, theirs, labels_BT, is_gradient=bool(way))
+                claimed_BTK = engine.values_of(request.step, theirs, labels_BT, is_gradient=bool(direction))
                 if not np.isfinite(claimed_BTK).all():  # its receiver has refused it, so it is left unjudged
                     own_BTK = claimed_BTK  # a twin without a finite result of its own says nothing
-            claimed_2P[way], own_2P[way] = project(claimed_BTK, own_BTK, [seed, way], rows.start, by_token=not way)
+            claimed_2P[direction], own_2P[direction] = project(
+                claimed_BTK, own_BTK, [seed, direction], rows.start, by_token=not direction
+            )
     return Recomputed(request.number, claimed_2P, own_2P)
 
 
@@ -146,4 +160,5 @@ def project(claimed_BTK: Array, own_BTK: Array, seed: list[int], first: int, *, 
             places = np.random.default_rng([*seed, first + number]).integers(2 * PROJECTIONS, size=both_2TK[0].size)
             for total, values_TK in zip(sums, both_2TK, strict=True):
                 total += np.bincount(places, values_TK.ravel(), 2 * PROJECTIONS)
+        # Each value has gone into one of 2P buckets. Subtracting the second half gives it a random sign.
         return sums[:, :PROJECTIONS] - sums[:, PROJECTIONS:]

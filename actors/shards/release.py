@@ -33,7 +33,7 @@ class Remains:
     """
 
     def __init__(self, objects: Iterable[object], device: str, parameters: int) -> None:
-        self._objects = [weakref.ref(one) for one in objects]
+        self._objects = [weakref.ref(held) for held in objects]
         self._device = device
         self._parameters = parameters
 
@@ -59,4 +59,4 @@ class Remains:
         return f"{held >> 20} MiB of its GPU are still in use" if held > MAX_LEFT_BYTES else ""
 
     def _left(self) -> str:
-        return next((type(one).__name__ for reference in self._objects if (one := reference()) is not None), "")
+        return next((type(held).__name__ for reference in self._objects if (held := reference()) is not None), "")

@@ -1,4 +1,9 @@
-"""One device of a participant: runs passes and operations on its `StageEngine`."""
+"""Runs the step protocol's work on one device of a participant, by calling its `StageEngine`.
+
+A *job* is a pass over one microbatch. An *operation* is any other work: exporting the gradient, applying an update, and
+saving or loading state. `ShardProcess` passes both to `Shard`. Two kinds of steps update no weights: one that
+*calibrates* collects sums for the codec, and one that *scores* rates preference pairs with the reference model.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,7 @@ HASH_AT_ONCE = 1 << 21
 
 
 def _saves_from_one_card(spec: ParticipantSpec, engine: ShardEngine) -> bool:
-    """Whether snapshots and checkpoints take the same tensors off a single card.
+    """Whether snapshots and checkpoints copy the same tensors off a single GPU.
 
     With local steps, a snapshot's are in the machine's memory. An EMA or an optimizer with modes gives checkpoints
     other weights.
@@ -192,9 +197,9 @@ class Shard:
         self.tally = NO_TALLY
         if scores and job.kind is JobKind.BACKWARD:
             self._pairs.count(key)
-            return () if self._spec.stage.embedding else tensors, 0.0
+            return (() if self._spec.stage.embedding else tensors), 0.0
         if job.kind not in (JobKind.LOSS, JobKind.EVALUATE) or (scores and job.kind is JobKind.EVALUATE):
-            return self._compute(job, tensors)  # the latter checks the codec, by the loss of the next token
+            return self._compute(job, tensors)  # an evaluation in a scoring step checks the codec by next-token loss
         x, labels, _ = split_labels(tensors)
         if scores:
             return self._pairs.score(key, x, labels), REFERENCE_LOSS
@@ -232,7 +237,7 @@ class Shard:
         """Carry out an operation in its turn. Those in `WRITES`, and a hash, are only begun: `finish` answers them.
 
         out: takes an exported gradient.
-        room: takes its bytes, if a card rounds it.
+        room: takes the gradient's quantised bytes, if a GPU rounds it.
         """
         engine = self._engine
         is_update = isinstance(operation, UPDATES)
@@ -332,7 +337,7 @@ class Shard:
         if self._is_local(operation.step):
             self._detach_moments()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
-        self._take_exported()  # an earlier one must not pass for this one
+        self._take_exported()  # drop an earlier export, so that it is not mistaken for this one
         if operation.alone:
             return self._kept.keep(operation, export)
         return (export or engine.export_gradient)(out)
@@ -345,7 +350,7 @@ class Shard:
     def _rounded(
         self, exported: ExportedPart | None, rounding: effects.PartRounding | None, room: Array | None
     ) -> Array | None:
-        """Return `GradientExported.rounded`."""
+        """Return the exported part as quantised on the GPU (`GradientExported.rounded`); None if it cannot be."""
         if rounding is None or exported is None or not exported.is_whole:
             return None
         spec = self._spec

@@ -29,13 +29,13 @@ class ShardOptions:
     """How Ray starts the shards of a participant."""
 
     name: str
-    """Of the participant, for the Ray dashboard."""
+    """The participant's name, for the Ray dashboard."""
     namespace: str
     may_fork: bool
 
     @staticmethod
     def of(spec: ParticipantSpec) -> ShardOptions:
-        """Return those of a participant."""
+        """Return the options for a participant's shards."""
         from actors.interface.spec import NAMESPACE
 
         return ShardOptions(spec.actor_name, NAMESPACE, may_fork(spec))
@@ -116,7 +116,7 @@ class HeadStart:
     options: ShardOptions
     needs: ShardNeeds
     reservation: PlacementGroup
-    """With it, the driver has kept the room for them."""
+    """The placement group with which the driver has kept room for the shards."""
 
     def begin(self) -> ShardRoom:
         """Take over the driver's room, and start the shards in it."""

@@ -45,7 +45,7 @@ def grow(descriptor: int, nbytes: int) -> None:
 
 
 class _Mapping(mmap.mmap):
-    """Knows its file, so that any view of it leads there."""
+    """A memory map that knows its file's descriptor, so that `find_shared` can find the file of any view."""
 
     descriptor: int
 

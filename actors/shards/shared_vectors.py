@@ -55,13 +55,13 @@ class _File:
 
 
 class SharedVectors:
-    """The control process's side. A vector's memory is used again once no array refers to it any more."""
+    """Allocates shared vectors in the control process. A vector's memory is reused once no array refers to it."""
 
     def __init__(self) -> None:
         self._used: dict[int, _File] = {}
         """Address of a vector's memory -> its file."""
         self._free: list[_File] = []
-        """One at most: new memory costs a page fault for every 4 KiB, in each process."""
+        """At most one file that is kept for reuse: new memory costs a page fault for every 4 KiB, in each process."""
         self._keeps_free = True
 
     def new(self, length: int) -> Float32:
@@ -87,11 +87,11 @@ class SharedVectors:
     def part(self, vector: Float32, elements: range) -> SharedPart:
         """Return how a shard finds some elements of a vector. Keep the vector until the shard has answered."""
         file = self._used[vector.ctypes.data]
-        existing = frozenset(one.id for one in (*self._used.copy().values(), *self._free))
+        existing = frozenset(other.id for other in (*self._used.copy().values(), *self._free))
         return SharedPart(file.path, file.id, elements, existing)
 
     def opened(self, vector: Float32) -> None:
-        """All shards have opened a vector."""
+        """Remove the name of a vector's file, now that all shards have opened it."""
         self._used[vector.ctypes.data].remove_name()
 
     def shrink(self) -> None:
@@ -101,7 +101,7 @@ class SharedVectors:
 
 
 class MappedVectors:
-    """A shard's side."""
+    """Maps the control process's shared vectors into a shard's process, and keeps them mapped for reuse."""
 
     def __init__(self) -> None:
         self._vectors: dict[FileId, Float32] = {}

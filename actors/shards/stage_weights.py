@@ -1,4 +1,9 @@
-"""Gets the pretrained weights that shards are built with: from their source, or from what was fetched of replicas."""
+"""Gets the pretrained weights that a stage's shards are built with.
+
+`ShardSupervisor` asks for them before each build. They normally come from the *source*, `model.pretrained`. In a LoRA
+run, a machine without the source can fetch the frozen weights from other replicas instead: the step protocol does that,
+and has `StageWeights` store the chunks. The last classes read the source and report the progress.
+"""
 
 from __future__ import annotations
 
@@ -185,7 +190,7 @@ class StageWeights:
         self._kept.delete()
 
     def close(self) -> None:
-        """The participant serves another stage: delete what was fetched, and tell the protocol nothing more."""
+        """Delete what was fetched, and tell the protocol nothing more, because the participant serves another stage."""
         self._closed = True
         self._tell = lambda event: None
         self._arrived.set()

@@ -42,7 +42,7 @@ class StepTracer:
 
     @contextlib.contextmanager
     def during(self, step: int, label: str, *, ends_step: bool = False) -> Iterator[None]:
-        """Let the block be work for a step, with this label in the trace."""
+        """Record the block as work for a step, under this label, if that step is traced."""
         # Microbatches of the step before may still be under way. An earlier one means a rollback.
         if self._profiler is not None and step not in (self._step - 1, self._step):
             self._finish()

@@ -1,4 +1,9 @@
-"""Builds the shards of a participant, gives them work in order, and builds new ones when they die."""
+"""Builds the shards of a participant, gives them work in order, and builds new ones when they die.
+
+This is the control process's side of the shards. `EffectExecutor` passes it the step protocol's *jobs* (passes over a
+microbatch) and *operations* (all other work), and it answers with events. A *group* is one set of shards, one for each
+device; a failure replaces the whole group.
+"""
 
 from __future__ import annotations
 
@@ -262,14 +267,14 @@ class ShardSupervisor:
             await asyncio.to_thread(rounding.compile)
 
     def _describe(self, devices: tuple[Device, ...]) -> str:
-        """Return the devices and their type. Several of them also say how they split the work."""
+        """Describe the devices and their dtype, and how several of them split the work."""
         text = describe_devices(devices)
         if len(devices) > 1 and self._spec.trains:
             return f"{text}, {describe_ranks(self._spec.local, devices[0].compute_type)}"
         return text
 
     def _name_devices(self, devices: tuple[Device, ...]) -> None:
-        """Tell the user what the shards compute on, and whether they only emulate their type."""
+        """Tell the user what the shards compute on, and whether they only emulate their dtype."""
         if not devices:
             return
         name = self._spec.name
@@ -320,7 +325,9 @@ class ShardSupervisor:
             self.start()
 
     def restart(self, reason: str, *, is_planned: bool = False) -> None:
-        """End the shards, and build new ones. Unless that is planned they hang, and first record their stacks."""
+        """End the shards, and build new ones. An unplanned restart means that they hang, so record their stacks
+        first.
+        """
         number = self._number - 1
         if is_planned or not self._has_stacks:
             self._lost(number, reason, is_healthy=is_planned)
@@ -329,7 +336,7 @@ class ShardSupervisor:
             self._spawn(self._record_stacks(), number).add_done_callback(lambda _: self._lost(number, reason))
 
     def note_slow(self) -> None:
-        """The shards are overdue, but hold the only state of their stage."""
+        """Note that shards with their stage's only state are overdue. After `HANG_S`, record their stacks once."""
         now = asyncio.get_running_loop().time()
         if self._slow_since is None:
             self._slow_since = now
@@ -431,7 +438,10 @@ class ShardSupervisor:
 
     @contextlib.contextmanager
     def _reporting_part(self, group: ShardGroup, step: int, job: Job | None = None) -> Iterator[None]:
-        """Tell the protocol of a part's exception that costs the shards. `_finished` then replaces them."""
+        """Tell the protocol if a user's part (a custom loss, say) raises an error that the shards do not survive.
+
+        `_finished` then replaces them.
+        """
         try:
             yield
         except PartFailedError as error:
@@ -554,6 +564,7 @@ class ShardSupervisor:
             self._spawn(self._chunks.store(effect), self._number - 1)
 
     def _answer(self, operation: Operation, answer: Outcome) -> None:
+        """Pass an operation's answer to the protocol, and update the lists of saves under way."""
         if isinstance(operation, effects.FinalizeStage):
             self._finalizing.discard(operation)
         if isinstance(answer, SnapshotFailed):
@@ -580,7 +591,7 @@ class ShardSupervisor:
 
     @property
     def _snapshots(self) -> SnapshotFolder | None:
-        """None where nothing is kept."""
+        """The stage's folder of snapshots; None without a participant's folder or a stage."""
         return snapshot_folder(self._spec) if self._spec.folder and self._spec.stage.assigned else None
 
     @property

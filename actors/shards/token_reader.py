@@ -54,6 +54,7 @@ class TokenReader:
         if tokens in self._under_way:
             return
         self._under_way.add(tokens)
+        # Only the first microbatch that fails is retried. The others give up after one attempt.
         while (problem := await self._attempt(tokens)) and self._retried in (None, tokens) and not self._is_closed:
             if self._retried is None:
                 self._retried = tokens
@@ -73,9 +74,9 @@ class TokenReader:
         if self._is_closed:
             return "the reader is closed"
         try:
-            found = self._ready.pop(tokens, None)
+            cached = self._ready.pop(tokens, None)
             loop = asyncio.get_running_loop()
-            self._ready[tokens] = found or await loop.run_in_executor(self._threads, self._read, tokens)
+            self._ready[tokens] = cached or await loop.run_in_executor(self._threads, self._read, tokens)
         except (ValueError, OSError) as error:
             return reason(error)
         if len(self._ready) > self._kept:

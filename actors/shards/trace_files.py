@@ -40,7 +40,7 @@ class TraceFiles:
             return file.read(CHUNK_BYTES)
 
     def delete(self, name: str) -> None:
-        """Delete one that the driver has stored."""
+        """Delete a trace that the driver has stored."""
         self._path(name).unlink(missing_ok=True)
 
     async def wait_until_fetched(self) -> None:

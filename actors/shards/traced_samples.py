@@ -1,4 +1,4 @@
-"""Names the samples of a microbatch in which a value is not finite."""
+"""Names the samples of a microbatch in which a value is not finite, so that the user can find the bad data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Where an injected fault can change a shard's results."""
+"""Defines the points at which an injected fault can falsify a shard's results, to test that the run detects it.
+
+`Shard` always calls a `WrongWork`. The base class changes nothing, and the fault `lie` replaces it with an
+extension's.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from sharding.extensions import Hook
 
 
 class WrongWork:
-    """Changes nothing. An extension overrides it once a fault `lie` has struck."""
+    """The honest default. An extension's subclass replaces it once a fault `lie` has struck."""
 
     def with_lie(self, engine: TwinEngine, lie: Lie) -> WrongWork:
         """Return what also does this wrong work from now on. Raises MissingExtensionError."""

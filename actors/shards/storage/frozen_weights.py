@@ -1,4 +1,7 @@
-"""The frozen weights of a stage as chunks: read from safetensors files for other replicas, or fetched and kept."""
+"""Reads and stores the frozen weights of a LoRA stage in chunks, so that replicas can pass them to each other.
+
+`WeightChunks` reads them from safetensors files for other replicas. `KeptWeights` writes what this one has fetched.
+"""
 
 from __future__ import annotations
 

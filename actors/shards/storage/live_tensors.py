@@ -1,4 +1,8 @@
-"""Reads an engine's state while the engine computes."""
+"""Lets a thread save an engine's state while the engine goes on computing.
+
+The thread reads one tensor at a time under the engine's lock. Before the engine changes, its caller *detaches* the
+reader: the unread tensors are copied, so that the saved state is still that of one moment.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class LiveTensors:
         """Copy the tensors that were not read yet. The caller holds the lock and is about to change the engine.
 
         patience_s: how long the reader may go on first, while the copies would take much memory.
-        folder: takes the copies that would.
+        folder: takes the copies beyond `COPIED_AT_ONCE` bytes in a temporary file.
         """
         deadline = time.monotonic() + patience_s
         while self._copies is None and self._unread > COPIED_AT_ONCE and (left := deadline - time.monotonic()) > 0:

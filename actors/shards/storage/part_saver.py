@@ -75,7 +75,7 @@ def saved_inventory(state: Any, *, averages: bool, moments: bool = True) -> Sequ
     """Return the slices of a `checkpoint_state` that a checkpoint has; see `ParticipantSpec.saves_averages`."""
     inventory: Sequence[SliceLike] = state.state_inventory()
     if not moments:
-        inventory = [one for one in inventory if not one.name.startswith(INNER_MOMENTS)]
+        inventory = [piece for piece in inventory if not piece.name.startswith(INNER_MOMENTS)]
     return inventory if averages else without_averages(inventory)
 
 
@@ -98,7 +98,7 @@ class PartSaver:
         lock: held by the thread that uses the engine.
         seal: for whom parts are encrypted; None for plain ones.
         meter: counts and paces the uploads; None without a limit of traffic.
-        reads: shares a single card's tensors with the snapshots.
+        reads: shares a single GPU's tensors with the snapshots.
     """
 
     def __init__(
@@ -179,8 +179,9 @@ class PartSaver:
             self._done.notify_all()
 
     def _work(self, key: Key, attempt: _Write, write: Callable[[], PartReceipt]) -> None:
+        """Write a part in this thread, once all abandoned attempts have left the store, and publish the result."""
         with self._done:
-            self._done.wait_for(lambda: attempt.is_given_up or not any(one.is_given_up for one in self._in_store))
+            self._done.wait_for(lambda: attempt.is_given_up or not any(other.is_given_up for other in self._in_store))
             if attempt.is_given_up:
                 return
             self._in_store.add(attempt)
@@ -244,6 +245,7 @@ class PartSaver:
 
 
 def _drive(attempt: _Write, steps: Generator[bool, None, PartReceipt]) -> PartReceipt:
+    """Run a write to its end with a pause after each step. Raises CheckpointError if it is given up."""
     while not attempt.is_given_up:
         try:
             next(steps)
@@ -267,7 +269,7 @@ def finalize_parts(
 ) -> bytes:
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
-    parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
+    parts = [PartReceipt.from_json(json.loads(receipt)) for receipt in receipts]
     inventory = saved_inventory(engine.checkpoint_state, averages=averages, moments=moments)
     store = Store.open(url, PATIENT)
     id = CheckpointId(timeline, commit)
@@ -301,7 +303,8 @@ def load_checkpoint(
         inventory = state.state_inventory()
         same = manifest.layout.get("stages") == stages == len(manifest.stages)
         reader = open_checkpoint(store, manifest, [stage] if same else None, keys)
-        if not {one.name for one in inventory if not one.name.startswith(OPTIMIZER_STATE)} <= reader.names():
+        # The stage's own files suffice only if they have all its parameters. Otherwise the layers were cut differently.
+        if not {piece.name for piece in inventory if not piece.name.startswith(OPTIMIZER_STATE)} <= reader.names():
             reader = open_checkpoint(store, manifest, None, keys)
         return _StageReader(reader, engine.saved_name)
 
@@ -328,12 +331,12 @@ class _StageReader:
         return self.reader.names()
 
     def read(self, wanted: Iterable[SliceLike]) -> Generator[tuple[Any, Any]]:
-        slices = [TensorSlice.of(one) for one in wanted]
+        slices = [TensorSlice.of(piece) for piece in wanted]
         names = self.names()
-        saved = [replace(one, name=self.saved_name(one.name, names)) for one in slices]
+        saved = [replace(piece, name=self.saved_name(piece.name, names)) for piece in slices]
         with contextlib.closing(_with_empty_averages(self.reader, saved)) as read:
-            for one, (_, values) in zip(slices, read, strict=True):
-                yield one, values
+            for piece, (_, values) in zip(slices, read, strict=True):
+                yield piece, values
 
 
 def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Generator[tuple[Any, Any]]:
@@ -342,17 +345,17 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Gene
     Averages that the checkpoint lacks are zero, as at the beginning of a training run. A codec whose settings give its
     tables another size learns them anew, and so does a custom optimizer its state.
     """
-    slices = [TensorSlice.of(one) for one in inventory]
+    slices = [TensorSlice.of(piece) for piece in inventory]
     saved = reader.names()
-    missing = {one.name for one in slices if one.name.startswith(OPTIMIZER_STATE)} - saved
+    missing = {piece.name for piece in slices if piece.name.startswith(OPTIMIZER_STATE)} - saved
     resizable = (CODEC_STATE, CUSTOM_INNER, CUSTOM_OUTER)
     tables = [table for table in slices if table.name.startswith(resizable) and table.name in saved]
     missing |= {table.name for table in tables if reader.shape(table.name) != table.shape}
-    with contextlib.closing(reader.read([one for one in slices if one.name not in missing])) as read:
-        for one in slices:
-            if one.name not in missing:
+    with contextlib.closing(reader.read([piece for piece in slices if piece.name not in missing])) as read:
+        for piece in slices:
+            if piece.name not in missing:
                 yield next(read)
-            elif one.name.replace(SECOND_MOMENT, f"{OPTIMIZER_STATE}step.") in saved and one.name not in saved:
-                yield one, empty(one).zero_().neg_()  # `UNKNOWN`: the steps go on, but holders have kept no moments
+            elif piece.name.replace(SECOND_MOMENT, f"{OPTIMIZER_STATE}step.") in saved and piece.name not in saved:
+                yield piece, empty(piece).zero_().neg_()  # `UNKNOWN`: the steps go on, but holders have kept no moments
             else:
-                yield one, empty(one).zero_()
+                yield piece, empty(piece).zero_()

@@ -1,4 +1,4 @@
-"""Lets a snapshot and a checkpoint of a single card share what they copy off it.
+"""Lets a snapshot and a checkpoint of a single GPU share the tensors that they copy off it.
 
 Both read one tensor at a time, so that a small machine needs no memory for the whole state. A tensor is kept only
 until the other save under way has taken it.
@@ -22,7 +22,7 @@ class SharedReads:
 
     def named_state(self, names: Collection[str] | None = None) -> Iterator[tuple[Any, Any]]:
         """Yield the tensors in `names`, or all, as the engine does."""
-        wanted = [one.name for one in self._engine.state_inventory() if names is None or one.name in names]
+        wanted = [tensor.name for tensor in self._engine.state_inventory() if names is None or tensor.name in names]
         self._readers.update(wanted)
         return self._read(wanted)
 

@@ -1,4 +1,9 @@
-"""Writes a shard's state to files on the local disk while the shard computes, and loads it from them."""
+"""Writes a shard's state to files on the local disk while the shard computes, and loads it from them.
+
+The *state* is the stage's parameters and optimizer state. It is saved as a snapshot, or *exported* for other replicas
+to fetch. `Shard` calls `begin` under the engine's lock, which fixes the moment, and later `save` or `provide` in
+another thread. Several ranks write one file *jointly*, each its own slices.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +88,7 @@ class StateSaver:
         engine: of the shard.
         lock: held by the thread that uses the engine.
         rank: of the shard among the participant's. Each writes and reads its own part of the same file.
-        reads: shares a single card's tensors with the checkpoints.
+        reads: shares a single GPU's tensors with the checkpoints.
     """
 
     def __init__(
@@ -121,7 +126,7 @@ class StateSaver:
         if isinstance(operation, ExportState) and operation.is_live and self._engine.shared_state:
             self._views[operation] = [values for _, values in self._engine.named_state()]
             return
-        nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())
+        nbytes = sum(TensorSlice.of(tensor).nbytes for tensor in self._engine.state_inventory())
         tensors = self._tensors[operation] = LiveTensors(self._reads.named_state(), self._lock, nbytes)
         if self._spec.local.world_size > 1:
             tensors.detach()
@@ -129,7 +134,7 @@ class StateSaver:
     def _begin_jointly(self, own: OwnState, operation: ExportState | SaveSnapshot) -> None:
         inventory = self._engine.state_inventory()
         ranks = open_exchange(own)
-        slices: deque[Any] = deque(own.copy(operation.commit, {one.name for one in inventory}))
+        slices: deque[Any] = deque(own.copy(operation.commit, {tensor.name for tensor in inventory}))
         block_bytes = SNAPSHOT_BLOCK_BYTES if isinstance(operation, SaveSnapshot) else self._chunk_bytes
         is_snapshot = operation.timeline is not None
         create: Any = self._exporting
@@ -184,7 +189,7 @@ class StateSaver:
 
     @property
     def _chunk_bytes(self) -> int:
-        return 4 * state_chunk_size(sum(TensorSlice.of(one).elements for one in self._engine.state_inventory()))
+        return 4 * state_chunk_size(sum(TensorSlice.of(tensor).elements for tensor in self._engine.state_inventory()))
 
     def provide(self, operation: ExportState) -> StateWritten:
         """Make the state readable for other replicas, with as few writes as possible. Raises like `save`."""
@@ -198,6 +203,7 @@ class StateSaver:
         return StateWritten(commit, str(snapshot_folder(self._spec).path(operation.timeline, commit)), keeps_name=True)
 
     def _mapped(self, tensors: list[Any]) -> StateMap:
+        """Return where the tensors are in shared memory. Those that are not there yet are copied into it."""
         from sharding.engine.shared_values import SharedValues  # the control process does without torch
 
         shared = self._engine.shared_state
@@ -227,7 +233,10 @@ class StateSaver:
         return self._exported
 
     def _exporting(self) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Those who have asked in vain ask again. Memory then stands in for the disk, so that the stage can move."""
+        """Return a context that opens the file for an export.
+
+        After a failure of the disk, the peers ask again, and that export goes to memory, so that the stage can move.
+        """
         uses_memory = self._has_disk_failed and can_open_anonymous_files()
         self._has_disk_failed = False
         return self._exporting_to_memory() if uses_memory else self._exporting_to_disk()
@@ -249,7 +258,7 @@ class StateSaver:
 
     @contextlib.contextmanager
     def _exporting_to_memory(self) -> Iterator[BinaryIO]:
-        nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())
+        nbytes = sum(TensorSlice.of(tensor).nbytes for tensor in self._engine.state_inventory())
         if available_memory() < 2 * nbytes:  # an update meanwhile copies what is not written yet
             raise OSError(errno.ENOMEM, "neither the disk nor the memory has room for it")
         descriptor = anonymous_file("tessera-state")
@@ -294,8 +303,8 @@ class StateSaver:
 
         def tensors() -> Iterator[tuple[Any, Any]]:
             """Fail inside the iterator, where the engine passes an error on to the other ranks."""
-            with contextlib.closing(open_saved().read(self._engine.state_inventory())) as found:
-                yield from found
+            with contextlib.closing(open_saved().read(self._engine.state_inventory())) as saved:
+                yield from saved
 
         self._engine.load_named_state(tensors() if self._rank == 0 else None)
 
