@@ -1,4 +1,9 @@
-"""Where faults reach a participant, whether they are real or simulated."""
+"""Defines the interfaces through which scheduled faults reach a participant, whether it is real or simulated.
+
+A run can schedule faults to test its recovery; see `interface/fault_schedule.py`. `StepDriver` calls a `FaultHook` as a
+step proceeds, and the hook acts on its `FaultVictim`, the participant's runtime. A *lie* is a fault in which the
+participant sends wrong results or messages. An extension implements lies.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from sharding.extensions import Hook
 
 
 class FaultVictim(Protocol):
-    """What can be injected into a participant from inside."""
+    """The operations by which a fault is injected into a participant from inside its process."""
 
     def shard_processes(self) -> list[int]:
         """Return the process ids of its shards."""
@@ -21,24 +26,24 @@ class FaultVictim(Protocol):
         """Make the jobs of the participant's shards take `factor` times as long, for `seconds`."""
 
     def cut_off(self, keep: Callable[[str, int, int], bool] | None, *, both: bool) -> None:
-        """Cut its links to all but those whose (name, stage, replica) are kept; None heals."""
+        """Cut the links to all peers whose (name, stage, replica) `keep` rejects. None restores all links."""
 
 
 class FaultHook:
     """What `StepDriver` calls, so that faults can happen at a chosen moment of a step. By default, none does."""
 
     def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
-        """The participant is about to carry out an effect."""
+        """Inject the faults that are due just before the participant carries out this effect."""
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
         """Return what is carried out instead of an effect."""
         return (effect,)
 
     def in_step(self, step: int, *, leads: bool) -> None:
-        """The participant works in this step."""
+        """Inject the faults that are due once the participant works in this step."""
 
     def close(self) -> None:
-        """No fault happens from now on."""
+        """Stop injecting faults."""
 
 
 class Lies(Protocol):

@@ -39,17 +39,17 @@ class Injector(FaultHook):
         self._trigger = Trigger(spec.faults, *self._place)
         self._log = FaultLog(Path(spec.faults_folder))
         self._timers: list[asyncio.TimerHandle] | None = None
-        """The timers of faults at a second; None before training has begun."""
+        """The timers of the faults that are scheduled by time (`at second T`); None before training has begun."""
         self._cuts = 0
         has_lies = any(fault.what is FaultKind.LIE for fault in spec.faults)
         self._liar = new_liar() if has_lies else None
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
-        """Return what a liar does instead."""
+        """Return the effects that a lying participant carries out instead; without lies, the effect itself."""
         return (effect,) if self._liar is None else self._liar.instead(effect, context)
 
     def close(self) -> None:
-        """No fault happens from now on."""
+        """Cancel the timers of the faults that are scheduled for a later second."""
         for timer in self._timers or ():
             timer.cancel()
 
@@ -69,8 +69,8 @@ class Injector(FaultHook):
         """Inject what is due in the phases that begin with this effect."""
         for phase in phases_of(effect):
             for number, fault in self._trigger.due(step, phase, leads=leads):
-                offers = phase in (StepPhase.SENDING, StepPhase.LENDING) and fault.part is not FaultTarget.SHARD
-                if offers or phase is StepPhase.PREPARED:  # so that the phase's message is sent first
+                offers_tensor = phase in (StepPhase.SENDING, StepPhase.LENDING) and fault.part is not FaultTarget.SHARD
+                if offers_tensor or phase is StepPhase.PREPARED:  # so that the phase's message is sent first
                     asyncio.get_running_loop().call_later(SEND_FIRST_S, self._strike, number, fault, step, phase)
                 else:
                     self._strike(number, fault, step, phase)

@@ -41,7 +41,8 @@ class FaultLog:
         until = 0.0
         for path in self._folder.glob("*.json"):
             with contextlib.suppress(OSError, ValueError, KeyError, IndexError):
-                data, fault = json.loads(path.read_text()), faults[int(path.name.partition("-")[0])]
+                data = json.loads(path.read_text())
+                fault = faults[int(path.name.partition("-")[0])]  # the file's name begins with the fault's number
                 if fault.what is FaultKind.KILL and data["participant"] == name:
                     until = max(until, float(data["time"]) + fault.seconds)
         return max(0.0, until - time.time())
@@ -66,18 +67,19 @@ class FaultLog:
 
     def news(self) -> list[Event]:
         """Return the faults recorded since the last call."""
-        found = []
+        events = []
         for path in sorted(self._folder.glob("*.json")):
             if path.name in self._reported:
                 continue
             try:
                 data = json.loads(path.read_text())
-                at, fault = float(data.pop("time")), FaultInjected(**data)
+                at = float(data.pop("time"))
+                fault = FaultInjected(**data)
             except OSError, ValueError, KeyError, TypeError:
                 continue  # another process is writing it; it is read at the next call
             self._reported.add(path.name)
-            found.append(Event.of(fault, at, fault.participant))
-        return found
+            events.append(Event.of(fault, at, fault.participant))
+        return events
 
     def missing(self, faults: Sequence[Fault], places: Iterable[tuple[str, int, int]]) -> str | None:
         """Return one sentence that names the faults that have not happened, None if all have."""

@@ -45,7 +45,7 @@ def phases_of(effect: effects.Effect) -> tuple[StepPhase, ...]:
 
 
 def step_of(effect: effects.Effect, under_way: int) -> int:
-    """Return the step to which an effect belongs. What ends a round of local steps belongs to its last one."""
+    """Return the step to which an effect belongs. Effects that end a round belong to the round's last step."""
     if isinstance(effect, effects.ExportGradient | effects.ApplyUpdate):
         return effect.step + effect.length - 1
     return under_way
@@ -70,12 +70,13 @@ class Trigger:
         self._place = (name, stage, replica)
 
     def timed(self) -> list[tuple[int, Fault]]:
-        """Return the faults that are due at a second, with their indices."""
+        """Return the faults that are scheduled by time rather than by step, with their indices."""
         return [(number, fault) for number, fault in self._open.items() if fault.second is not None]
 
     def due(self, step: int, phase: StepPhase, *, leads: bool) -> list[tuple[int, Fault]]:
         """Remove and return the faults that are due when the participant begins `phase` of `step`."""
-        found = [
+        # A pending fault that does not name this participant names `leader`, and applies only while it leads.
+        due_faults = [
             (number, fault)
             for number, fault in self._open.items()
             if fault.step is not None
@@ -83,6 +84,6 @@ class Trigger:
             and fault.phase is phase
             and (fault.means(*self._place) or leads)
         ]
-        for number, _ in found:
+        for number, _ in due_faults:
             del self._open[number]
-        return found
+        return due_faults

@@ -1,4 +1,4 @@
-"""How a participant meets the others."""
+"""Defines the config section `mesh`: how a participant finds and reaches the others."""
 
 from __future__ import annotations
 

@@ -27,11 +27,12 @@ Array = npt.NDArray[Any]
 TRIMMED_TO = 8
 """A trimmed microbatch has a multiple of this many tokens, which kernels and the planes of codecs prefer."""
 DISTILLED_WEIGHT = 2.0
-"""With it, the divergence from the base model has nearly half of the weight in a lesson's step."""
+"""Weight of a microbatch that distils from the base model, which then has nearly half the weight of a lesson's step."""
 
 
 def plain_ids(tokens: Array) -> Array:
     """Return the ids of tokens, whether they count or not."""
+    # A token that does not count is stored as `~id`. In 32 bits, the bits above `ID_BITS` are flags.
     return np.where(tokens < 0, ~tokens & ID_BITS if tokens.dtype.itemsize >= 4 else ~tokens, tokens)
 
 
@@ -41,12 +42,16 @@ def positions(train: TrainConfig, purpose: Purpose) -> int:
 
 
 def loss_terms(train: TrainConfig, labels_BT: Array) -> int:
-    """Return how many of the terms whose mean is a step's loss these labels have."""
+    """Return the number of terms that these labels add to a step's mean loss: counted tokens, or rows with any."""
     return len(counted_row_lengths(labels_BT)) if train.loss_of_rows else int((labels_BT >= 0).sum())
 
 
 def loss_scale(train: TrainConfig, purpose: Purpose, labels_BT: Array, counted: int | None) -> float:
-    """Return the factor for a microbatch's mean loss over its own positions, which trimming may have made fewer."""
+    """Return the factor that turns a microbatch's mean over its own positions into its share of the step's loss.
+
+    The factor is the step's positions over its `counted` terms, times the fraction of `seq_len` that trimming has left.
+    `counted` is None if every token counts.
+    """
     if counted is None:
         return 1.0
     weight = DISTILLED_WEIGHT if train.teaches and purpose is Purpose.TRAIN and is_distilled(labels_BT) else 1.0
@@ -56,11 +61,11 @@ def loss_scale(train: TrainConfig, purpose: Purpose, labels_BT: Array, counted: 
 def trimmed_length(labels_BT: Array) -> int:
     """Return how many positions a microbatch needs. Attention is causal, so none after the last counted one matters."""
     needed = 1 + int(np.flatnonzero((labels_BT >= 0).any(0)).max(initial=0))
-    return min(len(labels_BT[0]), -(-needed // TRIMMED_TO) * TRIMMED_TO)
+    return min(len(labels_BT[0]), -(-needed // TRIMMED_TO) * TRIMMED_TO)  # rounded up to a multiple
 
 
 def trimmed(tensors: tuple[Array, ...]) -> tuple[Array, ...]:
-    """Return what the first stage gets, without the positions that it does not need."""
+    """Cut the first stage's input tensors to `trimmed_length`. They stay whole if every token counts."""
     _, labels_BT, counted = split_labels(tensors)
     if counted is None:
         return tensors
@@ -92,7 +97,7 @@ def columns_in(tensors: tuple[Array, ...]) -> Array | None:
 
 
 class StepSamples:
-    """The microbatches of a token source, with what only their whole step decides.
+    """Reads microbatches from a token source, and adds what depends on the whole step: its count of counted tokens.
 
     A source with a true attribute `every_token_counts` is not read to count its tokens.
 
@@ -142,7 +147,9 @@ class StepSamples:
             return positions(self._train, purpose) if purpose is Purpose.TRAIN else validated
         known = self._counted.get(purpose)  # another thread may replace it
         if known is None or known[0] != step:
-            samples = (self.sample(step, one, purpose) for one in range(_microbatches(self._train, purpose)))
+            samples = (
+                self.sample(step, microbatch, purpose) for microbatch in range(_microbatches(self._train, purpose))
+            )
             known = self._counted[purpose] = step, [loss_terms(self._train, sample[:, 1:]) for sample in samples]
         if purpose is not Purpose.TRAIN and self._train.teaches:
             sets = self._train.scored_sets

@@ -1,4 +1,7 @@
-"""Which runs have direct links between their ranks. The driver and the participants come to the same answer."""
+"""Decides which runs have direct links between their ranks.
+
+The rules read only the run's settings, so the driver and the participants come to the same answer.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +51,14 @@ def has_direct_links(run: _Run) -> bool:
 
 
 def _shapes_links(run: _Run) -> bool:
-    """Only the transport can emulate a slow link, or keep to a limit."""
+    """Whether the run emulates slow links or limits traffic, which only Tessera's own transport can do."""
     emulated: tuple[Any, ...] = (run.emulate, *run.emulate.overrides)
-    is_emulated = any(one.up_mbps or one.down_mbps or one.delay_ms or one.jitter_ms for one in emulated)
+    is_emulated = any(link.up_mbps or link.down_mbps or link.delay_ms or link.jitter_ms for link in emulated)
     return bool(is_emulated or run.limits.up_mbps or run.limits.gb_per_day)
 
 
 def _saves_bytes(run: _Run) -> bool:
-    """Compression and local steps are for slow links, and work on the host."""
+    """Whether the run uses compression or local steps. Both are for slow links, and work in host memory."""
     boundaries = range(run.layout.stages - 1)
     formats = (message_format(run.codec.at(number), run.model, Direction.FORWARD) for number in boundaries)
     is_plain = all(format_.plain_dtype for format_ in formats)
@@ -64,6 +67,8 @@ def _saves_bytes(run: _Run) -> bool:
 
 def kept_for_checks(run: StepSections) -> int:
     """Return how many results a rank keeps after its neighbour has pulled them, so that a twin can check them.
+
+    A *twin* is another replica of the stage, which recomputes a microbatch to detect wrong results.
 
     A check begins when a microbatch returns. Until then, a stage has had two results for each one in flight.
     """

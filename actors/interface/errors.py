@@ -1,4 +1,4 @@
-"""Errors that reach a user: their innermost cause, in one line."""
+"""Turns an exception into one line for the user: its innermost cause, without the wrappers of Ray or asyncio."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ class Lie(StrEnum):
     HUNDREDFOLD = "hundredfold"
     """Its part of the average is a hundred times too large."""
     NAN = "nan"
-    """One value of its next pass is NaN, as on a flaky card. The participant itself stays honest."""
+    """One value of its next pass is NaN, as on a flaky GPU. The participant itself stays honest."""
     LATER_ZEROS = "later-zeros"
     """It sends zeros, but only after its first inner step of each round."""
     LATER_NOISE = "later-noise"
@@ -98,7 +98,7 @@ class Lie(StrEnum):
 CHEATS = (Lie.ZEROS, Lie.NOISE, Lie.FLIP, Lie.STALE, Lie.REPLAY, Lie.HUNDREDFOLD)
 """Wrong work, which only `consensus.check_share` finds."""
 LATER_CHEATS = {Lie.LATER_ZEROS: Lie.ZEROS, Lie.LATER_NOISE: Lie.NOISE, Lie.LATER_REPLAY: Lie.REPLAY}
-"""Wrong work that no twin can prove -> what is sent. Flowing rounds find it by its losses."""
+"""Wrong work that no replica can prove by recomputing it -> what is sent. Flowing rounds find it by its losses."""
 WRONG_WORK = (*CHEATS, *LATER_CHEATS)
 
 
@@ -159,13 +159,13 @@ class Fault:
         return bool({name, f"stage-{stage}", f"stage-{stage}/{replica}"} & set(self.who))
 
     def role_of(self, name: str, stage: int, replica: int) -> str:
-        """Return what a participant that it happens to stands for in `hit`."""
+        """Return the name or role under which `hit` lists this participant when the fault happens to it."""
         if self.phase is StepPhase.LENDING:
             return LENDER
         return name if self.means(name, stage, replica) else LEADER
 
     def hit(self, places: Iterable[tuple[str, int, int]]) -> list[str]:
-        """Return the names of those in `places` to whom the fault must happen, and the roles that it names."""
+        """Return the fault's expected victims: the roles that it names, and the matching names in `places`."""
         if self.phase is StepPhase.LENDING:
             return [LENDER]
         roles = [role for role in (LEADER, DRIVER) if role in self.who]
@@ -187,20 +187,20 @@ FORM = (
 
 def parse(text: str) -> Fault:
     """Parse one fault; `str` does the reverse. Raises ValueError with one sentence."""
-    found = _FAULT.fullmatch(" ".join(text.split()))
-    if found is None:
+    matched = _FAULT.fullmatch(" ".join(text.split()))
+    if matched is None:
         raise ValueError(f"{text!r} is not a fault. {FORM}.")
-    given = found.groupdict()
+    groups = matched.groupdict()
     fault = Fault(
-        FaultKind(given["what"]),
-        tuple(given["who"].split("+")),
-        FaultTarget(given["part"] or FaultTarget.PARTICIPANT),
-        float(given["seconds"] or 0),
-        float(given["factor"] or 1),
-        Lie(given["lie"]) if given["lie"] else None,
-        int(given["step"]) if given["step"] is not None else None,
-        StepPhase(given["phase"] or StepPhase.BEGIN),
-        float(given["second"]) if given["second"] is not None else None,
+        FaultKind(groups["what"]),
+        tuple(groups["who"].split("+")),
+        FaultTarget(groups["part"] or FaultTarget.PARTICIPANT),
+        float(groups["seconds"] or 0),
+        float(groups["factor"] or 1),
+        Lie(groups["lie"]) if groups["lie"] else None,
+        int(groups["step"]) if groups["step"] is not None else None,
+        StepPhase(groups["phase"] or StepPhase.BEGIN),
+        float(groups["second"]) if groups["second"] is not None else None,
     )
     if (problem := _problem(fault)) is not None:
         raise ValueError(f"{text!r}: {problem}.")
@@ -209,7 +209,7 @@ def parse(text: str) -> Fault:
 
 def _problem(fault: Fault) -> str | None:
     """Return why a fault makes no sense, None if it does."""
-    links = fault.what in (FaultKind.PARTITION, FaultKind.ONE_WAY)
+    cuts_links = fault.what in (FaultKind.PARTITION, FaultKind.ONE_WAY)
     if "" in fault.who:
         return "a name is missing beside `+`"
     if (fault.what is FaultKind.LIE) != (fault.lie is not None):
@@ -222,12 +222,12 @@ def _problem(fault: Fault) -> str | None:
         return "shards restart at once, and a driver never restarts: remove the duration"
     if (fault.what is FaultKind.SLOW) != (fault.factor != 1) or fault.factor < 1:
         return "`slow` needs a factor above 1, such as `x4`; other faults have none"
-    if fault.part is not FaultTarget.PARTICIPANT and (links or fault.what in (FaultKind.SLOW, FaultKind.LIE)):
+    if fault.part is not FaultTarget.PARTICIPANT and (cuts_links or fault.what in (FaultKind.SLOW, FaultKind.LIE)):
         return f"`{fault.what}` happens to a whole participant: remove `{fault.part}`"
     if DRIVER in fault.who:
         if len(fault.who) > 1:
             return "`driver` cannot be combined with others: write two faults"
-        if links or fault.what is FaultKind.SLOW or fault.part is not FaultTarget.PARTICIPANT:
+        if cuts_links or fault.what is FaultKind.SLOW or fault.part is not FaultTarget.PARTICIPANT:
             return "the driver can only be killed or frozen"
         if fault.phase is not StepPhase.BEGIN:
             return "the driver has no phases of a step: remove the phase"

@@ -26,7 +26,7 @@ class ListenAddress:
 
     @property
     def expects_other_machines(self) -> bool:
-        """Whether it leaves a host open that other machines have to reach, so that loopback cannot be that host."""
+        """Whether a host is left to `auto` that other machines have to reach, so that it must not be loopback."""
         if self.host != AUTO:
             return is_wildcard(self.host) and self.advertised_host == AUTO
         return self.advertised_host not in (AUTO, NOWHERE) and not is_loopback(self.advertised_host)

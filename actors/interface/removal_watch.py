@@ -1,4 +1,7 @@
-"""When the owner's removal of lost voters is due without a person. Pure, for command, driver and simulations.
+"""Decides when lost voters are removed automatically, so that a run without a quorum can go on.
+
+The caller polls a participant, passes its view to `RemovalWatch.look`, and has the returned `Removal` signed with the
+owner's key. The logic is pure, so simulations use it too.
 
 No rule can tell dead voters from a partition, so this one runs only if the owner has asked for it.
 """
@@ -11,16 +14,16 @@ from dataclasses import dataclass
 from actors.interface.status import VoteStatus
 
 MAX_GAP_S = 60.0
-"""After a longer time without a look, the wait begins again: the run may have had its quorum meanwhile."""
+"""After a longer gap between two polls, the wait begins again: the run may have had its quorum meanwhile."""
 
 
 @dataclass(frozen=True)
 class Removal:
-    """What the owner should sign."""
+    """A removal of lost members that the run's owner should sign."""
 
     view_number: int
     lost: tuple[VoteStatus, ...]
-    """All lost members: those without a vote might else be the substitutes of a lost committee."""
+    """All lost members. Non-voters are included, because they might otherwise replace a lost committee."""
 
     @property
     def voters(self) -> dict[str, int]:
@@ -47,7 +50,7 @@ class RemovalWatch:
     def look(
         self, now: float, view_number: int, quorum: int, votes: Sequence[VoteStatus], others: Sequence[VoteStatus] = ()
     ) -> Removal | None:
-        """Take what one participant sees; return the removal that is due, if any.
+        """Record one participant's view of the voters, and return the removal that is due, if any.
 
         Args:
             now: seconds of a clock that does not jump.

@@ -1,4 +1,4 @@
-"""For whom a run seals its checkpoints."""
+"""Derives the terms under which a run *seals* its checkpoints: encrypts them so that trustees control the keys."""
 
 from __future__ import annotations
 
@@ -20,5 +20,5 @@ def seal_terms(spec: ParticipantSpec) -> SealTerms | None:
 
 
 def share_limit(model: LayerShares) -> float:
-    """Return the share of the model that a key may get. With one stage, that is all of it."""
+    """Return the largest share of the model that one member's key may get. With one stage, that is all of it."""
     return 1.0 if len(model.stages) == 1 else model.limit

@@ -13,7 +13,7 @@ from checkpoint.format.names import CheckpointId
 AUTO = "auto"
 NO_API = "none"
 MAX_OTHERS = 3
-"""The versions that a stage holds beside the one that answers."""
+"""The most model versions that a stage holds beside the one that answers by default."""
 SHARED_SERVE_SETTINGS = (
     *("only", "while_training", "after_training"),
     *("max_context", "kept_channels", "codec", "published", "versions"),
@@ -108,14 +108,16 @@ class ServeConfig(ServeSettings):
 
     @property
     def numbered_versions(self) -> dict[int, PublishedCheckpoint]:
-        """The content of `versions`."""
-        entries = (one.partition(":") for one in self.versions[: 1 + MAX_OTHERS])
-        found = ((number, PublishedCheckpoint.parse(text)) for number, _, text in entries if number.isdecimal())
-        return {int(number): one for number, one in found if one is not None}
+        """Version number -> checkpoint, parsed from `versions`. Malformed entries are skipped."""
+        entries = (entry.partition(":") for entry in self.versions[: 1 + MAX_OTHERS])
+        parsed = ((number, PublishedCheckpoint.parse(text)) for number, _, text in entries if number.isdecimal())
+        return {int(number): version for number, version in parsed if version is not None}
 
     def other_versions(self, resumed: CheckpointId | None) -> list[PublishedCheckpoint]:
         """Return the versions that the stages hold beside the one that answers, given the run's first checkpoint."""
         usual = PublishedCheckpoint.parse(self.published)
         if usual is None and not self.only:  # the last commit answers, from copies that come and go
             return []
-        return [one for one in self.numbered_versions.values() if one.id != (usual.id if usual else resumed)]
+        return [
+            version for version in self.numbered_versions.values() if version.id != (usual.id if usual else resumed)
+        ]

@@ -24,7 +24,7 @@ class ShardNeeds:
     gpus: float = 0.0
     """The GPUs for each shard, at most 1. A shard with less than 1 shares its GPU."""
     memory: int = 0
-    """The bytes of main memory for each shard. Only holders reserve any, since no GPU decides where they run."""
+    """The bytes of main memory for each shard. Only an open run's holders reserve any, since no GPU places them."""
     memory_share: float = 1.0
     """The share of the free memory that the shards may count on: of their GPUs, or else of the machine."""
     resources: tuple[tuple[str, float], ...] = ()

@@ -1,4 +1,9 @@
-"""A site's role and permissions in a run. Commands differ only in the `Site` that their settings make."""
+"""Describes a site's role and permissions in a run.
+
+A *site* is the set of participants that one command runs, such as `tessera train` or `tessera join`. Commands differ
+only in the `Site` that `Site.of` derives from their settings. It says how the participants enter the run, whether the
+command may stop the run for all, and what Ctrl+C does. A *ticket* is the credential that admits another site.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ OPERATOR = SiteRole(on_signal=OnSignal.STOP_RUN, manages=True, chooses_start=Tru
 PARTNER = SiteRole(on_signal=OnSignal.GO_AWAY, manages=True, chooses_start=True, is_awaited=True)
 """One of several invited sites, which wait for each other. Only `tessera stop` ends their run."""
 GUEST = SiteRole(on_signal=OnSignal.LEAVE, has_sealed_store=False)
-"""It has come with a ticket, and the run goes on without it."""
+"""A site that has come with a ticket. The run goes on without it."""
 
 _OTHER_ROLE: Hook[Callable[[MeshConfig, SiteRole], SiteRole]] = Hook("actors", "site_hooks", "role_instead_of")
 

@@ -79,7 +79,7 @@ class ParticipantSections(StepSections):
 
     @cached_property
     def site(self) -> Site:
-        """What the machine with these settings is to its run."""
+        """The role and permissions in the run of the site that has these settings."""
         return Site.of(self.mesh, trains=self.trains, awaited=awaited_founders(self.layout, self.train))
 
 
@@ -138,7 +138,9 @@ class ParticipantSpec(ParticipantSections):
     disk: str = ""
     """Hexadecimal digits that identify the disk with that node's local checkpoint folder."""
     is_supervised: bool = False
-    """Whether a driver replaces it when its node goes. It then needs a lease, and heeds warnings about that node."""
+    """Whether a driver replaces it when its node is lost. It then needs a lease (`LEASE_S`), and heeds drain
+    warnings.
+    """
     node: str = ""
     """The id of its Ray node."""
     is_newcomer: bool = False

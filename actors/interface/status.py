@@ -64,7 +64,7 @@ class ParticipantStatus:
     suspected_by: tuple[str, ...] = ()
     """Names of the members that suspect it."""
     devices: str = ""
-    """What its shards compute on, and with which type; empty until they are built."""
+    """The devices that its shards compute on, and their dtype; empty until they are built."""
     role: str = ""
     """What it is called if it is not there to compute; see `PlacementPolicy.role_of`."""
 
@@ -89,7 +89,7 @@ class ContributorStatus:
 
     name: str
     account: str
-    """What all machines of its person have in common."""
+    """The account that all machines of one contributor share."""
     stage: int
     is_member: bool = False
     """Whether it computes. Before that, it fetches the state of its stage."""
@@ -150,7 +150,7 @@ class RunPhase(StrEnum):
 
 
 class Cause(StrEnum):
-    """Why a run stands still. Those that come first often lead to later ones."""
+    """The reason why a run makes no progress. Causes that are listed earlier often lead to the later ones."""
 
     HEAD = "head"
     """Ray's head does not renew a participant's lease."""
@@ -181,7 +181,7 @@ class Standstill:
 
 @dataclass(frozen=True)
 class PollAnswer:
-    """What a participant answers to its driver: news since the last poll."""
+    """A participant's answer to its driver's poll: the news since the last poll."""
 
     phase: RunPhase
     failure: str = ""
@@ -339,4 +339,4 @@ class MeshStatus:
     standstill: Standstill | None = None
     """For how long and why the run stands still; None while it goes on."""
     model_dtype: str = "fp32"
-    """The type in which the codec `dense` sends by default."""
+    """The dtype in which the codec `dense` sends by default."""

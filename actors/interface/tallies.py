@@ -26,7 +26,7 @@ MAX_TEXT = 64
 
 
 class Witness(StrEnum):
-    """Where on the route the signer was."""
+    """The signer's position on the request's route, relative to the participant whose work it counts."""
 
     GATEWAY = "gateway"
     BEFORE = "before"
@@ -55,7 +55,7 @@ class Row:
 
     @property
     def tokens(self) -> int:
-        """All that were computed."""
+        """The number of tokens that were computed, which leaves out cached ones."""
         return self.prompt_tokens + self.new_tokens + self.repeated_tokens
 
 
@@ -81,6 +81,7 @@ class Tally:
         return len(self.page) <= MAX_TEXT and 0 < len(self.rows) <= PAGE_ROWS and all(map(self._may_have, self.rows))
 
     def _may_have(self, row: Row) -> bool:
+        """Whether the signer can have witnessed this row, and the row's names and numbers are in range."""
         numbers = (row.stage, row.requests, row.prompt_tokens, row.new_tokens, row.repeated_tokens, row.cached_tokens)
         is_witness = row.gateway == self.signer if row.witness is Witness.GATEWAY else row.peer_id != self.signer
         is_short = len(row.key) <= MAX_ACCOUNT and max(len(row.gateway), len(row.peer_id)) <= MAX_TEXT
@@ -92,14 +93,14 @@ class TallyBook:
 
     def __init__(self) -> None:
         self._pages: dict[tuple[str, str], tuple[int, Tally]] = {}
-        """Signer and page -> `changes` when it came, and the tally."""
+        """(signer, page) -> the value of `changes` when the tally was added, and the tally."""
         self._rows: Counter[str] = Counter()
         self.changes = 0
         self.full: set[str] = set()
         """Signers of which a tally was refused, because they have too many rows."""
 
     def add(self, tally: Tally) -> bool:
-        """Take a tally; return whether it is news."""
+        """Keep a tally if it is newer than the page's last one and within the row limit; return whether it was kept."""
         old = self._pages.get((tally.signer, tally.page), (0, None))[1]
         if old is not None and old.number >= tally.number:
             return False

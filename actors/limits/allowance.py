@@ -1,4 +1,8 @@
-"""Whether a participant may work now, by what the owner of its machine allows."""
+"""Decides whether a participant may work now, under the limits that its machine's owner has set.
+
+The participant's process runs `keep_limits`, which polls the allowed hours, the day's traffic and the marker files that
+commands create. When one of them forbids further work, it asks the participant to leave the run.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ USAGE = "usage.json"
 LEAVE = "leave"
 LEFT_FOR_LIMIT = "left-for-limit"
 DISMISSED = "dismissed"
-"""A contributor's command creates this marker when the door wants its seat back."""
+"""A contributor's command creates this marker when an open run's admission server wants its seat back."""
 
 PAUSED = "it is paused by `tessera pause`, until `tessera resume`"
 INTERVAL_S = 5.0
-"""Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""
+"""Time between two polls of the clock and the day's traffic. With more, a pause begins later."""
 
 
 @dataclass
@@ -54,6 +58,7 @@ class Allowance:
             return "the run needs its seat"
         if self.limits.hours:
             begin, end = hours_of(self.limits.hours)
+            # Hours such as 22-7 span midnight.
             inside = begin <= now.hour < end if begin < end else now.hour >= begin or now.hour < end
             if not inside:
                 return f"it works from {begin} to {end} o'clock only"

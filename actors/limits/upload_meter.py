@@ -1,4 +1,9 @@
-"""Counts and paces uploads to a store. The count is kept in a file, so that another process can follow it."""
+"""Counts and paces checkpoint uploads, so that a participant stays within its owner's limits of traffic.
+
+Shards upload to the store from their own processes, outside the mesh's links. So an `UploadMeter` keeps its count in a
+file. The participant's control process follows that file in `share_uplink`, and deducts the bytes from its links'
+rate.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ _METER: ContextVar[UploadMeter | None] = ContextVar("meter", default=None)
 
 
 class UploadMeter:
-    """All threads that use one meter share its rate.
+    """Counts uploaded bytes and limits their rate. All threads that use one meter share that rate.
 
     Args:
         path: of the file with the count.
@@ -43,6 +48,7 @@ class UploadMeter:
         self.piece_bytes = int(min(MAX_PIECE, max(MIN_PIECE, bytes_per_s * PIECE_S))) if bytes_per_s else MAX_PIECE
         self._lock = threading.Lock()
         self._free_at = 0.0
+        """The time at which all bytes counted so far will have been sent at the allowed rate."""
         self._total = 0
 
     def share(self, fraction: float) -> UploadMeter:
@@ -80,6 +86,7 @@ class UploadMeter:
             return self._total
 
     def _add(self, nbytes: int) -> None:
+        """Add to the count in the shared file, under a file lock, and refresh the total."""
         with contextlib.suppress(OSError):  # the folder is deleted when the run ends
             handle = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             try:
@@ -93,7 +100,7 @@ class UploadMeter:
 
 
 def _pace_request(request: Any, **_: object) -> None:
-    """The request is signed by now, so only the connection reads its body."""
+    """Wrap an S3 request's body so that it is paced. The request is signed by now, so only the connection reads it."""
     if (meter := _METER.get()) is not None and hasattr(request.body, "read"):
         request.body = _PacedBody(request.body, meter)
 
@@ -104,7 +111,7 @@ class _PacedBody:
     meter: UploadMeter
 
     def seek(self, position: int) -> None:
-        """botocore rewinds a body before it repeats a request."""
+        """Rewind the body, as botocore does before it retries a request."""
         self.stream.seek(position)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
@@ -117,7 +124,7 @@ class _PacedBody:
             yield piece
 
 
-# Keeps a participant's checkpoints within its limits of traffic. A shard uploads them, outside the mesh's links.
+# The rest of this file divides a participant's upload bandwidth between checkpoints and links.
 
 STORE_SHARE = 0.75
 """A checkpoint takes at most this part of the participant's own rate, so that steps and votes go on meanwhile."""
@@ -131,6 +138,7 @@ def upload_meter(limits: LimitsConfig, relay_mbps: float, folder: str) -> Upload
     if not (folder and (limits.up_mbps or limits.gb_per_day)):
         return None
     own_mbps, _ = limits.divide_uplink(relay_mbps)
+    # 1 Mbit/s is 125e3 bytes per second.
     return UploadMeter(Path(folder) / "uploaded-bytes", STORE_SHARE * own_mbps * 125e3 / OVERHEAD)
 
 

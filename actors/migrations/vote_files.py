@@ -10,5 +10,5 @@ UNSTAMPED_S = 60.0
 
 def looks_in_place(vote: Path) -> bool:
     """Guess whether the vote of a release that wrote no stamps is the original file. Raises OSError."""
-    found = vote.stat()
-    return abs(found.st_ctime - found.st_mtime) < UNSTAMPED_S
+    stat = vote.stat()
+    return abs(stat.st_ctime - stat.st_mtime) < UNSTAMPED_S
