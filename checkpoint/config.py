@@ -130,7 +130,7 @@ class CommandFacts:
     """How the command goes back or skips. A repeated one finds this in the newest checkpoint, and does not do so
     again."""
     has_former_defaults: bool = False
-    """Whether the command was first given to an earlier release with other defaults, which it keeps."""
+    """Whether the stored training was begun with other defaults than the present ones, which it keeps."""
     unset: list[str] = field(default_factory=list, hash=False)
     """The settings that the command leaves to its hardware; see `orchestrator.config.unset`."""
     from_model: list[str] | None = field(default=None, hash=False)

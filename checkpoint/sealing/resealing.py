@@ -148,7 +148,7 @@ def opened_keys(store: Store, sealed: KeySet, charter: Charter) -> KeySet:
 def present_keys(store: Store, sealed: KeySet) -> KeySet:
     """Return the keys of a checkpoint under the newest terms that count. Raises StoreError.
 
-    A complete dealing goes on counting also if its charter has a rival, as version 0.6.0 allowed.
+    A complete dealing goes on counting also if its charter has a rival, as one that was stored without a log may.
     """
     if mailbox.listed(store, sealed.id.folder, OPENED):
         dealt = {one.charter for one in stored_dealings(store, sealed)}

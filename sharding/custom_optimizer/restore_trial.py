@@ -28,7 +28,7 @@ ROUNDING = 1e-3
 def with_saved_attributes(custom: CustomOptimizer, *, equal_bits: bool) -> CustomOptimizer | None:
     """Return the optimizer with a choice of attributes with which it is restored; None if there is none.
 
-    The default comes first, and then no attribute at all: both keep the size of the state that earlier releases saved.
+    The default comes first, and then no attribute at all: both fit a state that was saved without this choice.
     """
     if _growing_in_groups(custom):
         return None

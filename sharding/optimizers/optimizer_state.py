@@ -31,7 +31,7 @@ from sharding.optimizers.packed_state import outline, pack, tensor_values, unpac
 Saved = tuple[dict[str, Any], Group]
 """The state of a parameter, and what the optimizer has changed in its group, where some count their steps."""
 ENTRIES = "tessera.entries"
-"""The key among those changes that has the entries. Without entries it is absent, and earlier releases read all."""
+"""The key among those changes that has the entries. Without entries it is absent."""
 BY_KEY = "key"
 BY_WEIGHT = "weight"
 BY_ID = "id"

@@ -80,7 +80,7 @@ class Charter:
     admission: Admission = "host"
     """Who decides that a machine gets trained weights."""
     seats: tuple[Seat, ...] = ()
-    """The seats; empty in the first charter of a club that release 0.5.0 has founded."""
+    """The seats; a stored first charter may have none."""
     number: int = 0
     previous: str = ""
     """The hash of the charter before it."""
@@ -91,13 +91,13 @@ class Charter:
     removed: tuple[Seat, ...] = ()
     """The machines that stay out for good. One that never had a seat has only a name."""
     entry: int = 0
-    """The entry of the log that has made it; 0 for the first charter and for those of version 0.6.0."""
+    """The entry of the log that has made it; 0 for the first charter, and for those stored without a log."""
     ballot: str = field(default="", compare=False)
     """Names the ballot whose votes are its signatures. Like these, it may differ between members."""
 
     @cached_property
     def text(self) -> bytes:
-        """The charter's content as bytes. Without an `entry`, that is what version 0.6.0 has signed."""
+        """The charter's content as bytes. The signatures of one without an `entry` cover fewer fields."""
         values = {one.name: getattr(self, one.name) for one in fields(Charter)} | {"signatures": ()}
         for name in ("ballot",) if self.entry else ("ballot", "removed", "entry"):
             del values[name]
@@ -156,8 +156,8 @@ class Charter:
     def follows(self, before: Charter) -> bool:
         """Whether it may take the place of that one.
 
-        The host alone signs one that changes no rule: in version 0.6.0 to hand over her role, and in a club whose
-        trustees are no members. A log that the trustees order has none of these.
+        The host alone signs one that changes no rule: in a club without a log to hand over her role, and in a club
+        whose trustees are no members. A log that the trustees order has none of these.
         """
         if not self.amends(before):
             return False
@@ -220,8 +220,8 @@ def logged_charters(store: Store) -> list[Charter]:
 def branches(known: Sequence[Charter], stored: Sequence[Charter]) -> list[tuple[Charter, ...]]:
     """Return each chain that goes on from a known one, the best first and the known one last.
 
-    A log has one chain, but version 0.6.0 could sign rivals. The best chain has the most charters that the trustees
-    have ordered, and then the most that they have signed. So a late signature displaces nothing.
+    A log has one chain, but charters that were stored without a log can be rivals. The best chain has the most charters
+    that the trustees have ordered, and then the most that they have signed. So a late signature displaces nothing.
     """
     found = [tuple(known)]
     seen = {one.digest for one in known}

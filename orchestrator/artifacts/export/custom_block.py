@@ -46,7 +46,7 @@ class ExportedBlock:
 
     def __init__(self, model: ModelConfig, seq_len: int) -> None:
         self.model = with_trained_parts(model, seq_len)
-        """The model with the description of its block, which checkpoints of earlier releases lack."""
+        """The model with the description of its block, which a checkpoint may lack."""
         assert self.model.custom is not None
         self._layers = self.model.custom
         self._different_layers = range(model.num_layers if takes_index(self.model) else 1)

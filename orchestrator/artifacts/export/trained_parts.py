@@ -59,7 +59,7 @@ def _checked_hash(kind: str, name: str, source_hash: str, code_hash: str) -> str
         is_same = code_now == code_hash
     elif source_hash:
         is_same = source_hash == part.source_hash or source_hash in possible_hashes(loaded)
-    else:  # an export of an earlier release has no hash
+    else:  # an export without any hash cannot be compared
         is_same = not code_hash
     if not (is_same or _accepts_changes.is_set()):
         raise PartError(

@@ -102,7 +102,8 @@ def _confirmed(
         run.proofs.signers(slot, work, stages, receipts, flows=flows) if may_have_own_receipts(decision) else set()
     )
     others = [peer for peer in work if peer in receipts and peer not in signers]
-    of_all = {peer for peer in others if run.proofs.is_receipt(slot, work, peer, receipts[peer])}  # earlier releases
+    # A stored receipt may cover the work of all members, instead of what its signer has seen.
+    of_all = {peer for peer in others if run.proofs.is_receipt(slot, work, peer, receipts[peer])}
     signers |= of_all
     if len(set(stages.values())) == 1:
         silent = work.keys() - signers

@@ -48,7 +48,7 @@ def hosted_here(run_id: str) -> Training | None:
 def is_stray(folder: Path) -> bool:
     """Whether a `tessera host` without a config file has begun this club beside another, and invited nobody.
 
-    Releases up to 0.11.0 did that when a command for another club had a shared setting. Only its name selects it.
+    Such a folder may be left of a command that was meant for the other club. So only its name selects it.
     """
     if folder.parent.name != DEFAULT_ID or not (folder / FILE).exists():
         return False

@@ -46,7 +46,7 @@ class ProgressNote:
 
     @staticmethod
     def read(folder: Path) -> ProgressNote | None:
-        """Return the note in a member's folder; None without one, as after a command of an earlier release."""
+        """Return the note in a member's folder; None if the folder has none."""
         with contextlib.suppress(OSError, ValueError):
             return _NOTE.validate_json((folder / _FILE).read_bytes())
         return None

@@ -94,7 +94,7 @@ class RememberedHost:
             arguments: its other settings, which override both layers.
         """
         before: dict[str, Any] = {}
-        with contextlib.suppress(OSError, ValueError):  # version 0.6.0 has stored none
+        with contextlib.suppress(OSError, ValueError):  # a host's folder may lack the file
             before = _SETTINGS.validate_json((self.folder / HOST_FILES).read_bytes())
         now = before if from_files is None else json.loads(json.dumps(from_files))
         anew = {key: value for key, value in now.items() if key not in before or before[key] != value}

@@ -124,7 +124,7 @@ def is_in_recipe(key: str, value: Any) -> bool:
 def settings_hash(asked: Mapping[str, Any]) -> str:
     """Return `Version.settings`. Equal settings have one hash in all releases."""
     own = {key: value for key, value in asked.items() if value != omitted().get(key)}
-    # club.yaml has gained it, and a command of 0.7.0 must still be recognised when it is repeated.
+    # club.yaml sets it, but stored hashes do not cover it, and a repeated command has to match them.
     own.pop("train.similar_questions", None)
     return digest(json.dumps(own, sort_keys=True).encode())[:16]
 

@@ -169,7 +169,8 @@ def is_unconfirmed(folder: Path, notice: Notice) -> bool:
     if len(notice.charters) != 1 or len(notice.versions) != 1 or notice.phase is not Phase.TRAINING:
         return False
     (charter,) = notice.charters
-    is_new = not has_begun(folder / folder.name, 0)  # earlier releases have not asked if the host admitted
+    # A member that has begun where the host admits may have no stored consent, and is not asked afterwards.
+    is_new = not has_begun(folder / folder.name, 0)
     needs_consent = is_new or charter.admission == "trustees" or notice.is_founded_in_advance
     if not needs_consent or all(one.name != folder.name for one in notice.founders[1:]):
         return False

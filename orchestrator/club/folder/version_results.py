@@ -44,7 +44,7 @@ def host_standing(
         return standing
     readable = [one for one in catalog(runs.store) if one.state in READABLE]
     versions = list(notice.versions)
-    if not standing.entry:  # no log yet: the store may have charters that Tessera 0.6.0 wrote
+    if not standing.entry:  # no log yet: the store may have charters that were signed without one
         standing = replace(standing, amended=followed(notice.charters, signed_charters(runs.store, notice.run_id)))
     if notice.phase is Phase.TRAINING:
         own = _proven_of(versions[-1], notice, readable, runs)

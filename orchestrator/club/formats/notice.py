@@ -3,7 +3,7 @@
 A guest sends an `Application`, and gets the host's newest `Notice`, which describes one run. There are two formats:
 
 1. Until the club's log has its first entry, the notice is all that members have, so it lists every version and
-   charter. That is so for the founding, and for a club of an earlier release. A guest who then gets an older notice
+   charter. That is so for the founding, and for a club stored without a log. A guest who then gets an older notice
    than its own answers with a `Correction`.
 2. Afterwards a notice counts only as an entry of the log. It names the entry that it follows, and has only the versions
    that its run needs. `ClubState.notice` fills in the rest.

@@ -55,7 +55,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Version:
-    """One training run of a club, and the model at its end. Release 0.5.0 has stored only some of these fields."""
+    """One training run of a club, and the model at its end. A stored one may have only some of these fields."""
 
     number: int
     """The version's number, from 1. The number of an abandoned version is not used again."""

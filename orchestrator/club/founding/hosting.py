@@ -282,7 +282,7 @@ def checked_declaration(training: Training, invited: Sequence[str], path: Path) 
 
 
 def _as_hashed(lab: Declaration) -> dict[str, Any]:
-    """Leave out the later fields that are not set, so that a founding of an earlier release keeps its hash."""
+    """Leave out the later fields that are not set, so that a founding stored without them keeps its hash."""
     later = ("second", "cores")
     return asdict(lab, dict_factory=lambda items: as_stored(item for item in items if item[1] or item[0] not in later))
 

@@ -196,7 +196,7 @@ def _checked(data: bytes, charters: Sequence[Charter], known: ClubState | None) 
         while chain[0].number:
             chain.insert(0, by_digest[chain[0].previous])
         state = ClubState.parse(stored.state, tuple(chain))
-        # Before its first entry, a member may have followed a rival charter of version 0.6.0.
+        # Before its first entry, a member may have followed a rival charter that was signed without a log.
         settled = () if known is None else known.charters if known.entry else known.charters[:1]
         if not begins_with(chain, settled) or (
             known is not None and state.is_ordered_by_host > known.is_ordered_by_host

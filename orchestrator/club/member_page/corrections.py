@@ -133,7 +133,7 @@ class Corrections:
             return self._tidy()
 
     def tidy(self) -> list[str]:
-        """Delete what an editor, another machine, a backup or an earlier release has left of what was taken back.
+        """Delete what an editor, another machine, a backup or a stored copy still has of what was taken back.
 
         Return a sentence on each contribution that this changes.
         """

@@ -16,9 +16,9 @@ from orchestrator.club.member_page.verdicts import Verdicts
 from orchestrator.inference.gateway.keys import KeyFile, KeyFileError, key_hash
 
 MACHINE_KEY = "machine"
-"""Up to 0.12.0, a key with this name stood for the member herself. A later one may be anybody's."""
+"""A key with this name stands for the member herself if `EARLIER_FOLDERS` lists its folder. Others may be anybody's."""
 EARLIER_FOLDERS = "earlier.folders"
-"""Beside the owners' folders, the file that lists those which these releases have left."""
+"""Beside the owners' folders, the file that lists those which were there before it."""
 
 
 class Histories:
@@ -71,7 +71,7 @@ class Histories:
         return owners
 
     def _list_earlier_folders(self) -> list[str]:
-        """The list is written before this release stores its first conversation, and never again."""
+        """The list is written before the first conversation is stored beside those folders, and never again."""
         path = self._folder / FOLDER / EARLIER_FOLDERS
         if path.exists():
             return path.read_text().split()

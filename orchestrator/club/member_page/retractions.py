@@ -4,7 +4,7 @@ A correction has copies: in its conversation, as an earlier turn of later judgem
 *stands* for as long as its own row does. All copies of one that does not stand have to go.
 
 No record says what was taken back, since that would be one more copy. So this compares what is there. It thus also
-finds what an editor has removed, and what earlier releases have left behind. Nothing here touches the disk.
+finds what an editor has removed, and copies that have outlasted their original. Nothing here touches the disk.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class Retractions:
         unknown = {side for side in sides if not self._may_stay(side)}
         if unknown & self._ever_written:
             return True
-        # An earlier release has kept nothing of a replaced correction but such copies.
+        # A stored conversation may have nothing of a replaced correction but such copies.
         return len(unknown) == 1 and any(
             len(answers := conversation.at(place).answers) == 2 and any(answer.correction for answer in answers)
             for conversation in self._conversations

@@ -138,7 +138,7 @@ def line_of(row: Mapping[str, Any]) -> str:
 
 
 def _fitted(line: str, length: CorrectionLength) -> str:
-    """Return a line that was edited, or stored by an earlier release, as `add` would. The check names a broken one."""
+    """Return a line that was edited, or stored in another form, as `add` would. The check names a broken one."""
     with contextlib.suppress(ValueError, LookupError, TypeError):
         row = json.loads(line)
         return line if (shorter := length.fitted(row)) == row else line_of(shorter)

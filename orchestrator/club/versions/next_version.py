@@ -156,7 +156,7 @@ class NextVersion:
         """Each version has a schedule of its own. But a constant rate that was reached needs no second warm-up."""
         settings = saved_settings(parent)
         saved = settings["optimizer"]
-        has_state = not settings["checkpoint"]["has_former_defaults"]  # up to 0.12.0, a version had only weights
+        has_state = not settings["checkpoint"]["has_former_defaults"]  # such a version has stored only weights
         is_constant = has_state and saved["schedule"] == optimizer.schedule == "constant"
         is_same = (saved["name"], saved["lr"]) == (optimizer.name, optimizer.lr)
         is_reached = before >= saved["schedule_start"] + saved["warmup_steps"]
@@ -208,7 +208,7 @@ class NextVersion:
     def _keep_tokenizer(self, config: RunConfig) -> None:
         known = load_tokenizer(self._store, replace(config.data, tokenizer_hash=self.notice.data.tokenizer_hash))
         used = OpenTokens(config.data, config.train)().tokenizer
-        # Only an export has the further templates, and a club of an older release has not stored them.
+        # Only an export has the further templates, and a club's stored tokenizer may lack them.
         settings = [{**one.settings, FURTHER_TEMPLATES: None} for one in (used, known.tokenizer)]
         if used.fingerprint != known.tokenizer.fingerprint or settings[0] != settings[1]:
             raise ConfigError(

@@ -1,6 +1,6 @@
 """Deletes what a machine has of the files that their owners have withdrawn: copies, tokens and rows to replay.
 
-It follows only from the log, so it also cleans a folder of an earlier release, or one that a backup has added to.
+It follows only from the log, so it also cleans a folder that was never cleaned, or one that a backup has added to.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 transformers spreads a tokenizer over several files: tokenizer.json (the *definition*), tokenizer_config.json, two older
 lists of tokens, and the chat templates. This file merges them as transformers does, without importing it. It also
-computes the definitions that earlier releases made of the same files, so that a stored run keeps its tokens.
+computes the definitions that a stored run may have instead, so that it keeps its tokens; see `migrations/`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.encodings import decoded
 from orchestrator.data.formats.formats import check_pointer
+from orchestrator.data.tokens.migrations.definitions import EarlierDefinitions
 from orchestrator.data.tokens.migrations.splitting import as_its_class_splits
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
@@ -35,7 +36,6 @@ from orchestrator.data.tokens.tokenizer import (
     TEXT_BEGINNING,
     TOOL_TEMPLATE,
     SubwordTokenizer,
-    fingerprint_of,
 )
 from sharding.pretrained.hub import CONFIG, MAX_JSON_BYTES, PretrainedError, folder_names, model_file
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
@@ -80,24 +80,17 @@ class TokenizerFiles:
     """Content of tokenizer.json."""
     settings: dict[str, Any]
     """Special tokens and chat template, with the keys of tokenizer_config.json; empty without a model."""
-    former: str = ""
-    """The definition that earlier releases made of the same files, if it is another. Its ids mean the same."""
     templates: Mapping[str, str] = field(default_factory=dict)
     """All chat templates of the model, by name."""
-    with_fewer_tokens: str = ""
-    """The definition of the releases that added only the tokens which tokenizer_config.json lists, if it is another."""
+    earlier: EarlierDefinitions = field(default_factory=EarlierDefinitions)
+    """The other definitions that a stored run may have made of the same files."""
 
     def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
-        """Return the files with an earlier release's definition if that has this fingerprint, and else as they are."""
-        earlier = (definition for definition in (self.former, self.with_fewer_tokens) if definition and fingerprint)
-        return next(
-            (
-                replace(self, definition=definition)
-                for definition in earlier
-                if fingerprint_of(definition) == fingerprint
-            ),
-            self,
-        )
+        """Return the files with the definition that has a run's stored fingerprint, and else as they are."""
+        definition = self.earlier.with_fingerprint(fingerprint)
+        if definition is None:
+            return self
+        return replace(self, definition=definition)
 
     def identity(self) -> str:
         """Return a hash of the content."""
@@ -222,18 +215,19 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
         settings[TOOL_TEMPLATE] = templates["tool_use"]
     if others := {name: text for name, text in templates.items() if name not in ("default", "tool_use")}:
         settings[FURTHER_TEMPLATES] = others
-    # Build today's definition, and the two that earlier releases have built; see `TokenizerFiles`.
-    former = as_its_class_splits(
+    split_by_class = as_its_class_splits(
         decoded(definition), config, lambda: _json_object(source, CONFIG, read).get("model_type")
     )
     is_llama = str(config.get("tokenizer_class")).startswith("Llama")
-    plain = former if is_llama else decoded(definition)
+    plain = split_by_class if is_llama else decoded(definition)
     listed = _with_tokens(plain, _listed_tokens(config))
     declared = _all_tokens(plain, config, older, numbered)
     current = listed if declared == _listed_tokens(config) else _with_tokens(plain, declared)
-    return TokenizerFiles(
-        source, current, settings, former if former != current else "", templates, listed if listed != current else ""
+    earlier = EarlierDefinitions(
+        split_by_class=split_by_class if split_by_class != current else "",
+        with_fewer_tokens=listed if listed != current else "",
     )
+    return TokenizerFiles(source, current, settings, templates, earlier)
 
 
 def _listed_tokens(config: Mapping[str, Any]) -> list[Any]:

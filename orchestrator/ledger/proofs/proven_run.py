@@ -47,7 +47,8 @@ class DecisionChain:
             return (
                 f"decision {decision.slot} is of view {number}, and the one before has led to view {self.view.number}"
             )
-        is_of_few = number == 0 and len(proven.proof.votes) < len(self.view.members)  # in earlier releases all sign
+        # A stored decision of the first view is signed either by the founding committee or by all founders.
+        is_of_few = number == 0 and len(proven.proof.votes) < len(self.view.members)
         if not self._proofs.proves(
             with_founding_committee(self.view, decision.liars) if is_of_few else self.view, proven
         ):

@@ -424,7 +424,7 @@ def _card_memory_gib(entry: ParticipantEntry, card_name: str) -> float | None:
     named = memory_gib_named(card_name)
     if entry.memory_gib is None or named is None:
         return named
-    # Files of earlier releases give the sum of all cards. The reading that is nearer to the data sheet counts.
+    # A file may give the sum of all cards. The reading that is nearer to the data sheet counts.
     is_sum = entry.memory_gib >= named * math.sqrt(entry.gpus)
     each = entry.memory_gib / entry.gpus if is_sum else entry.memory_gib
     written = f"memory_gib={entry.memory_gib:g}"

@@ -123,7 +123,7 @@ class Results:
     settings: Mapping[str, str] = field(default_factory=dict)
     """See `tried_settings`."""
     compared: Sequence[Compared] = ()
-    """The control, the run's settings, and the further candidates. Trials up to version 0.9 have none."""
+    """The control, the run's settings, and the further candidates. A stored trial may have none."""
 
     def of_candidate(self, candidate: Compared) -> Results:
         """Return the results as if a candidate were the run."""

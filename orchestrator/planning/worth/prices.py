@@ -63,7 +63,7 @@ class Prices:
     local_steps: float
     """The share of further tokens with Muon, `PRICED_REPLICAS` and `PRICED_INTERVAL`."""
     flowing_factor: float = 1.0
-    """A further factor on the tokens in flowing rounds. Only the trials of version 0.9 have one."""
+    """A further factor on the tokens in flowing rounds. Only a stored trial may have one."""
     rounds_worth: float = 1.0
     """The share of its worth that a model keeps with local steps, besides their cost in tokens."""
     counts_shape: bool = False

@@ -69,7 +69,7 @@ def with_earlier_checkpoints(
         runs = {manifest.run for manifest in manifests.values()} - {config.run_id}
         names = [f"{run}@{last.folder}" for run, last in continued.items() if run in runs]
         spared |= set(ids).intersection(_spared(resumed, later, config))
-        # The last checkpoint of each run shows what that run has kept. Earlier releases have passed none of it on.
+        # The last checkpoint of each run shows what that run has kept. Its successors' manifests may not list that.
         last_of_run = {manifests[id].run: manifests[id] for id in sorted(manifests) if id <= resumed.id} | {
             resumed.run: resumed
         }

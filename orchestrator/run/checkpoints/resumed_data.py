@@ -23,8 +23,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import sources_of
-from orchestrator.data.tokens.tokenised import chosen_tokenizer
-from orchestrator.data.tokens.tokenizer import fingerprint_of
 from orchestrator.run.checkpoints.carried_over import (
     saved_run,
     with_earlier_holdout,
@@ -82,22 +80,6 @@ def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
             names = with_places(stored, config.checkpoint.resume)["data.left_out"]
             return str(manifest.data_position["fingerprint"]), [name for name in names if not has_hidden(name)]
     return "", []
-
-
-def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
-    """Leave out the tokens that a tokenizer's side files add, if the run began without them.
-
-    The model has no embeddings for those tokens.
-    """
-    data = config.data
-    if not (config.checkpoint.resume and config.site.chooses_start) or data.tokenizer in ("bytes", "bpe"):
-        return config
-    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says what is wrong
-        if not data.tokenizer_hash and (earlier := chosen_tokenizer(data).with_fewer_tokens):
-            saved = saved_settings(chosen_checkpoint(config, frozenset())[0])["data"]["tokenizer_hash"]
-            if saved == fingerprint_of(earlier):
-                return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
-    return config
 
 
 def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:

@@ -131,7 +131,7 @@ def _with_own_folder(
             return _continuing(config, url)
     free = ""
     in_use: dict[str, str] = {}
-    # Earlier releases have named the folder by `checkpoint.resume` as it was spelled.
+    # A stored folder may be named by `checkpoint.resume` as it was spelled, instead of by its canonical form.
     for url in dict.fromkeys([*_numbered(models, name), *_numbered(models, _folder_name(config))]):
         store = Store.open(url)
         if why := why_in_use(store, config, say):

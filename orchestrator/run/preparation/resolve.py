@@ -46,11 +46,11 @@ from orchestrator.run.checkpoints.resumed_data import (
     validated_as,
     with_earlier_rows,
     with_earlier_split,
-    with_earlier_tokenizer,
 )
 from orchestrator.run.local.batch_job import batch_run_id
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.migrations.begun_trainings import earlier_ids_fingerprint, with_former_data
+from orchestrator.run.migrations.tokenizers import with_earlier_tokenizer
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.other_sites import tickets_of
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule

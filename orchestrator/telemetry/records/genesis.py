@@ -53,7 +53,7 @@ class Genesis:
 
     @property
     def all_settings(self) -> dict[str, dict[str, Any]]:
-        """The settings, completed with the values that an earlier release meant by leaving some out."""
+        """The settings, completed with the values that are meant where the stored ones leave some out."""
         return completed_sections(
             {name: section for name, section in self.settings.items() if isinstance(section, Mapping)}
         )

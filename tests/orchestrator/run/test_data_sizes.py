@@ -108,7 +108,11 @@ def test_a_checkpoint_of_smollm2_from_an_earlier_release_resumes(answer, changes
     write("rows.jsonl", [answer, "a", "b"])
     settings, read = ("model.pretrained=", f"data.tokenizer={smollm()}"), tokenised.read_tokenizer
     with monkeypatch.context() as release:
-        release.setattr(tokenised, "read_tokenizer", lambda *name: replace(one := read(*name), definition=one.former))
+        release.setattr(
+            tokenised,
+            "read_tokenizer",
+            lambda *name: replace(one := read(*name), definition=one.earlier.split_by_class),
+        )
         before = resolved(*settings)
     manifest = Manifest(CheckpointId(0, 2), "old", 0, (), as_yaml(before), {"fingerprint": before.data.fingerprint})
     now = resolved(*settings)
