@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from actors.shards.memory_fit import FreeMemory
     from actors.shards.shard_room import HeadStart
     from actors.steps.consensus.change_order import ChangeOrder
-    from actors.steps.consensus.evidence import Pardon
+    from actors.steps.consensus.pardon import Pardon
     from actors.steps.consensus.proof import ProvenDecision
 
 MAX_CALLS = 64

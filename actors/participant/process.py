@@ -62,8 +62,8 @@ from actors.shards.shard_room import ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
 from actors.steps.consensus.change_order import ChangeOrder
-from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import RemoveVoters
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.protocol import StepProtocol
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal

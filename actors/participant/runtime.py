@@ -57,8 +57,8 @@ from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failu
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.contributors import MachineName
-from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import ChangeSettings, GrantPardon, RemoveVoters, removal_text
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.schema import Message
 from actors.steps.protocol import StepProtocol
 from actors.steps.recovery.transfer_messages import TransferKind, transfer_kind

@@ -7,7 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, seen_work
+from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
+from actors.steps.consensus.receipts import seen_work
 from benchmarks.commands.terminal import SIZES, terminal
 from benchmarks.labs.history import CUT_STEPS
 from orchestrator.config.loading import as_dict

@@ -22,7 +22,7 @@ LIMITS = {
     "sites": {
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",
         "revocations": "actors/membership/revocations.py:MAX_REVOCATIONS",
-        "pardoned machines, until a resume": "actors/steps/consensus/evidence.py:MAX_PARDONED",
+        "pardoned machines, until a resume": "actors/steps/consensus/pardon.py:MAX_PARDONED",
         "a file that a member offers its club": "orchestrator/club/log/rules.py:MAX_FILE_BYTES bytes",
     },
     "open": {

@@ -34,7 +34,7 @@ import numpy as np
 from actors.steps.averaging.formats import AverageFormat, ExactFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.shared.arrays import Chunk, Float32, average_digest, digest
 from actors.steps.shared.policies import ReduceTree
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar
 
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.schema import Channel, StepMessage
+from actors.steps.consensus.signed_sum import SignedSum
 from sharding.config import AveragingConfig
 
 

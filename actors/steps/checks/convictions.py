@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from actors.run_events.checks import MemberConvicted, MemberPardoned
 from actors.steps.checks.messages import Accusation
-from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import GrantPardon
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.member.leader import Leader
 from actors.steps.member.leader_election import LeaderElection
 from actors.steps.shared.hooks import DecisionChange

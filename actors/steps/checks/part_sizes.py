@@ -30,7 +30,7 @@ from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.consensus.proof import Work
+from actors.steps.consensus.receipts import Work
 from actors.steps.rounds.part_rules import ExactPartRules, Refusal, Replica
 from actors.steps.shared.arrays import Chunk, Float32, sum_of_squares
 from actors.steps.shared.step_state import StepContext

@@ -11,7 +11,8 @@ from actors.steps.checks.part_sizes import CheckedPartRules
 from actors.steps.checks.records import Records
 from actors.steps.checks.twin import Twin
 from actors.steps.checks.witness import Witness
-from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.extension import CoreParts
 from actors.steps.shared.part import Part
 from actors.steps.shared.policies import CheckFindings

@@ -23,9 +23,10 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.contributors import contributors_of
 from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.digests import digest
-from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.message_size import size_of
 from actors.steps.consensus.packed_work import PackedWork
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import Attempt, PlanNumber, RouteTable
 from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.schema import ADDED

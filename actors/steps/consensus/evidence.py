@@ -1,4 +1,4 @@
-"""Signed statements about a member's work: evidence that convicts it, signed sums, and the owner's pardon.
+"""Signed statements about a member's work, and the evidence that convicts it.
 
 In a run that checks work, a replica signs each activation or gradient that it sends (its *answer*). Another replica of
 the stage, the *twin*, recomputes some answers and signs what it finds. A decision that *convicts* a member, and so bars
@@ -77,45 +77,3 @@ class Evidence:
     def step_id(self) -> int:
         """The id of the earliest step or round that the evidence is about."""
         return self.answer.step_id if self.answer else min((finding.step_id for finding in self.parts), default=0)
-
-
-# Signed sums, which show who is wrong when the replicas of a stage report different averages.
-#
-# Each chunk of an average is added by one replica. In a repeated round, that replica signs its sum. Every replica then
-# shows the leader the signed sums that make up its average. An honest one always can, and signs one sum for a chunk.
-
-
-MAX_SIGNED_CHUNKS = 4096
-"""A report has room for this many signed sums, which stand for a billion parameters. Larger stages sign none."""
-
-
-@dataclass(frozen=True)
-class SignedSum:
-    """What the replica that has added a chunk says about the result."""
-
-    chunks: int
-    """Number of chunks of the whole average."""
-    digest: bytes
-    squares: float
-    """Sum of the squares of its values."""
-    signature: bytes = b""
-
-
-# What the run's owner signs to let a convicted member take part again.
-
-
-MAX_PARDONED = 64
-"""Every decision has the newest pardon of each member, so their number is limited."""
-
-
-@dataclass(frozen=True)
-class Pardon:
-    """Lifts a conviction. Evidence does not expire, so a pardon also voids all evidence up to a step."""
-
-    peer: str
-    step_id: int
-    signature: bytes = b""
-
-    def text(self, run_id: str) -> bytes:
-        """Return the bytes that the owner signs."""
-        return f"tessera/pardon/1\n{run_id}\n{self.peer}\n{self.step_id}".encode()

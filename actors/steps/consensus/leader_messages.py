@@ -14,11 +14,11 @@ from functools import cached_property
 from actors.steps.consensus.bitmaps import from_bitmap
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.flow_orders import FlowAverage
 from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import Attempt, PlanNumber, RouteTable, SlowLink
 from actors.steps.consensus.schema import Message, SlotMessage
+from actors.steps.consensus.signed_sum import SignedSum
 from sharding.plan.named_sums import NO_SUMS, NamedSums
 from sharding.plan.pairs import NO_TALLY, PairTally
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.evidence import Pardon
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.schema import AskingMessage, Message, SlotMessage
 
 

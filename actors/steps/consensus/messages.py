@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.decision import Decision, MemberReport, SignedProposal
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.proof import Proof, ProvenDecision
 from actors.steps.consensus.schema import Message, SlotMessage
+from actors.steps.consensus.signed_sum import SignedSum
 
 
 @dataclass(frozen=True)

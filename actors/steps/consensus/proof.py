@@ -5,12 +5,12 @@ ballot, the view that decides, and the decision. So whoever knows one view can c
 with it the next view. See docs/threat_model.md.
 
 `DecisionProofs` also signs the protocol's other statements, each under a prefix of its own. One is the *receipt*, by
-which a member confirms who has counted which microbatches in a step (see `seen_work`).
+which a member confirms who has counted which microbatches in a step (see `receipts.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, partial
@@ -19,9 +19,10 @@ from typing import Protocol
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
 from actors.steps.consensus.digests import digest
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.message_size import size_of
+from actors.steps.consensus.receipts import Work, expected_work
+from actors.steps.consensus.signed_sum import SignedSum
 
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree
@@ -193,7 +194,7 @@ class DecisionProofs:
         self, slot: int, work: Work, stages: Mapping[str, int], receipts: Mapping[str, bytes], *, flows: bool = False
     ) -> set[str]:
         """Return the peers whose receipt agrees with a step's work. `stages`: of all who took part."""
-        expected = _expected_work(work, stages, receipts, flows=flows)
+        expected = expected_work(work, stages, receipts, flows=flows)
         return {peer for peer, seen in expected.items() if self.is_receipt(slot, seen, peer, receipts[peer])}
 
     def _receipt(self, slot: int, counted: Work) -> bytes:
@@ -330,48 +331,3 @@ def named(view: CommittedView, message: RemoveVoters) -> frozenset[str]:
     # A member with a later `since` was admitted again after the removal.
     members = (member for member in view.members if member.since <= message.view_number)
     return frozenset(member.peer_id for member in members if message.voters.get(member.peer_id) == member.generation)
-
-
-# What a receipt is about. Pure functions.
-#
-# A participant signs the microbatches that it has counted in a step, and with whom in the stages beside it has shared
-# each. So it needs to know nothing about others, and anyone with the step's record can check it.
-
-
-Work = Mapping[str, tuple[int, ...]]
-"""Peer id -> the microbatches that it has counted in a step, in their order."""
-
-
-def seen_work(me: str, stage: int, routes: Mapping[int, Sequence[str]], *, whole_routes: bool = False) -> Work:
-    """Return what a participant signs. `routes`: each microbatch that it has counted -> its replicas, by stage.
-
-    In a flowing round, the last stage signs `whole_routes`, since a member's neighbours may all be lost.
-    """
-    seen: dict[str, list[int]] = {me: []}
-    for index in sorted(routes):
-        for peer in routes[index][0 if whole_routes else max(0, stage - 1) : stage + 2]:
-            seen.setdefault(peer, []).append(index)
-    return {peer: tuple(indices) for peer, indices in seen.items()}
-
-
-def _expected_work(
-    work: Work, stages: Mapping[str, int], peers: Iterable[str], *, flows: bool = False
-) -> dict[str, Work]:
-    """Return what each of some peers has signed if all of `work` is true. `stages`: peer id -> its stage."""
-    count = max(stages.values(), default=0) + 1
-    routes: dict[int, list[str]] = {}
-    for peer, indices in work.items():
-        if peer not in stages:
-            continue
-        for index in indices:
-            routes.setdefault(index, [""] * count)[stages[peer]] = peer
-    return {
-        peer: seen_work(
-            peer,
-            stages[peer],
-            {index: routes[index] for index in work.get(peer, ())},
-            whole_routes=flows and stages[peer] == count - 1,
-        )
-        for peer in peers
-        if peer in stages
-    }

@@ -8,7 +8,6 @@ from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import StepProfile, Traffic
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
     Plan,
@@ -20,6 +19,7 @@ from actors.steps.consensus.leader_messages import (
 from actors.steps.consensus.messages import BallotRejected
 from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.room import COUNTED
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.member.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin

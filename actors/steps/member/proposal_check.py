@@ -13,7 +13,7 @@ from functools import partial
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.rounds.commit_proposal import step_clip_factor
 from actors.steps.rounds.record_bounds import is_record, is_round

@@ -31,9 +31,6 @@ def longest_stop_s(min_timeout_s: float, stage_bytes: Iterable[int]) -> float:
     return SAVES_AT_END * last_save_s(min_timeout_s, stage_bytes)
 
 
-# How long a participant's shards may take to get their stage. The time follows the stage's size.
-
-
 _DISK_BYTES_PER_S = 25e6
 """Shards get a second for this many bytes of their stage's memory, as from a crowded network file system. A deadline
 only has to find shards that hang, and one that is too short makes them begin again."""

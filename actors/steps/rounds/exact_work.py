@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.consensus.proof import Work
+from actors.steps.consensus.receipts import Work
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from actors.steps.rounds.work import PROBE_GROWTH, RoundWork, Worker
 from actors.steps.shared.events import Computed

@@ -18,9 +18,9 @@ from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.planning import MemberExcluded
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Prepare
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.lost_stage import leaves_rollback_to_others

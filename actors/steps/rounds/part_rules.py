@@ -15,8 +15,8 @@ from typing import Any, ClassVar, Protocol
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.averaging.messages import GradientSlice, PartSize
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import StartAveraging
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.part import Part
 from actors.steps.shared.step_state import StepContext

@@ -21,9 +21,9 @@ import numpy as np
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkTask, SliceOut
 from actors.steps.averaging.formats import decoded, format_of_step, without_values
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.consensus.planned_route import Attempt
+from actors.steps.consensus.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.rounds.kind import RoundKinds
 from actors.steps.rounds.part_rules import CompletedAverage, PartRules
 from actors.steps.shared.arrays import (

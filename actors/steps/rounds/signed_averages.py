@@ -16,9 +16,10 @@ from typing import NamedTuple
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.digests import digest
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.proof import DecisionProofs, Work
+from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.consensus.receipts import Work
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.shared.arrays import average_digest, same_squares
 from actors.steps.shared.policies import ReduceTree
 from actors.steps.shared.step_state import StepContext

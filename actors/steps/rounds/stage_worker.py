@@ -17,7 +17,7 @@ from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import SpeedChanged, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.consensus.proof import Work, seen_work
+from actors.steps.consensus.receipts import Work, seen_work
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue

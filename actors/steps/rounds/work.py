@@ -14,7 +14,7 @@ from typing import Protocol
 
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.consensus.proof import Work
+from actors.steps.consensus.receipts import Work
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.rounds.pass_watch import PassWatch

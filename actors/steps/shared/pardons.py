@@ -7,7 +7,7 @@ leader then proposes it, and each voter checks the proposal with `pardons_error`
 from __future__ import annotations
 
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import MAX_PARDONED, Pardon
+from actors.steps.consensus.pardon import MAX_PARDONED, Pardon
 from actors.steps.shared.step_state import StepContext
 
 

@@ -18,8 +18,9 @@ from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.commit_record import CommitRecord, Traffic
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import Decision, MemberReport
-from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.shared.effects import Effect, Send
 from actors.steps.shared.faults import Fault

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.contributors import public_name
-from actors.steps.consensus.evidence import Pardon
+from actors.steps.consensus.pardon import Pardon
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.control.run_connection import connect, give_order, load_owner
 from orchestrator.telemetry.incidents.incident import names

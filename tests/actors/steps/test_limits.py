@@ -12,11 +12,11 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import MAX_SLICES, CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.messages import Accept, Decided, Promise
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import Proof
 from actors.steps.consensus.room import MAX_FOR_NEWCOMERS, MAX_PROFILES, USUAL_NAME, RunShape
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.recovery.admission_queue import StageDenial
 from actors.steps.recovery.rollback import NoRollback, snapshot_rollback

@@ -15,7 +15,7 @@ from actors.steps.consensus.committed_view import Route, Voter
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.consensus.proof import Work
+from actors.steps.consensus.receipts import Work
 from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
 from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.shared.setup import StepSetup

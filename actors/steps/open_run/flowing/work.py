@@ -15,7 +15,7 @@ from actors.steps.consensus.bitmaps import has_bit
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.consensus.proof import Work, seen_work
+from actors.steps.consensus.receipts import Work, seen_work
 from actors.steps.open_run.flowing.ledger import is_among
 from actors.steps.open_run.wire.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone

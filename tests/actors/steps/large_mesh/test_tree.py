@@ -9,7 +9,7 @@ from itertools import combinations_with_replacement, pairwise
 import pytest
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.large_mesh.envelopes import HashTree
+from actors.steps.large_mesh.hash_tree import HashTree
 from actors.steps.large_mesh.tree import Tree
 
 

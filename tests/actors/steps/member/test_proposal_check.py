@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.signed_sum import SignedSum
 from actors.steps.member.proposal_check import ProposalCheck
 from actors.steps.rounds.signed_averages import sign_average, statement
 from tests.actors.steps.support.builders import (
