@@ -1,8 +1,11 @@
-"""The steps with which a run prepares its training. A pure function of the step. No torch.
+"""Tells which steps of a run prepare the training instead of updating weights. Pure functions, without torch.
 
 A run from a pretrained model may calibrate its codec, and a preference-tuning run then computes the reference's scores.
-These steps come on top of `train.steps`. They change no weight, and use no sample up: the updates after them have the
-samples and the learning rates that they have without them.
+To *calibrate*, the stages exchange 8-bit tensors from which the codec learns. The *reference* is the model before
+preference tuning, against which the loss compares each answer.
+
+These steps come on top of `train.steps`. They change no weight, and consume no sample: later updates get the same
+samples and learning rates as they would without these steps.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class CodecSteps:
         return bool(self.compared) and not self.calibrates(step) and (step == 0 or self.calibrates(step - 1))
 
     def total(self, updates: int) -> int:
-        """Return the steps of a run with this many updates."""
+        """Return the number of steps of a run with this many updates, including the preparing steps."""
         return updates + len(self.calibrating) + sum(map(len, self.scoring))
 
     def updates_before(self, step: int) -> int:
@@ -66,7 +69,10 @@ class CodecSteps:
         return step - sum(bisect_left(steps, step) for steps in (self.calibrating, *self.scoring))
 
     def batch_of(self, step: int) -> int:
-        """Return the update whose samples a step has. A calibration looks ahead."""
+        """Return the number of the update whose samples a step uses.
+
+        Consecutive calibration steps borrow the samples of the next updates, one update each.
+        """
         first = step
         while self.calibrates(first) and self.calibrates(first - 1):
             first -= 1
@@ -78,10 +84,12 @@ class CodecSteps:
 
     def validations(self, step: int, every: int, count: int, *, closing: bool) -> int:
         """Return how many validation microbatches a step has, if a validation has `count`."""
-        return 2 * self.compared if self.checks(step) else count * self.validates(step, every, closing=closing)
+        if self.checks(step):
+            return 2 * self.compared  # once through the codec, and once dense
+        return count if self.validates(step, every, closing=closing) else 0
 
     def most_validations(self, count: int) -> int:
-        """Return how many any step has at most."""
+        """Return the largest number of validation microbatches in any step, if a validation has `count`."""
         return max(count, 2 * self.compared)
 
     def coding(self, step: int, validation: int = -1) -> Coding:

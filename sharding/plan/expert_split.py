@@ -15,5 +15,6 @@ def held_experts(count: int, expert_ranks: int, tensor_weights: Sequence[float] 
 
 
 def _divided(experts: range, weights: Sequence[float]) -> list[range]:
+    """Cut a range of experts into consecutive ranges whose sizes follow the weights."""
     ends = [round(len(experts) * reached / sum(weights)) for reached in accumulate(weights)]
     return [experts[start:stop] for start, stop in pairwise([0, *ends])]

@@ -1,4 +1,8 @@
-"""The number of floating-point operations that a stage needs. Does not import torch."""
+"""Counts the floating-point operations (FLOPs) of a stage, for estimates of speed. Does not import torch.
+
+The built-in decoder is counted by formula. For layers of transformers (`model.generic`) and for a user's custom block,
+the config holds measured counts.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +18,21 @@ from sharding.plan.presets import (
 )
 
 BACKWARD_COST = 2
-"""A backward pass computes two products for each one of the forward pass: the gradients of input and weight."""
+"""A backward pass computes two matmuls for each one of the forward pass: the gradients of input and weight."""
 MUON_ITERATIONS = 5
 
 
 def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
     """Return the FLOPs of one sequence of `tokens` tokens in a forward pass.
 
-    Counted are the matrix products that the model needs, 2 FLOPs for each multiplication and addition. In the causal
+    Counted are the matmuls that the model needs, 2 FLOPs for each multiplication and addition. In the causal
     attention, a token attends to itself and those before it. Norms, softmax and activation functions are left out, and
     so is what activation checkpointing computes again: the usual definition of model FLOPs (Chowdhery et al., PaLM,
     arXiv 2204.02311, appendix B), but with the causal half of the attention only. Unchosen experts do not count.
     """
     if measured := model.measured(stage.layers):
         others = _adapters(model, stage) + stage.head * model.vocab_size * model.hidden_size
-        return tokens * (sum(one.flops + tokens * one.pair_flops for one in measured) + 2 * others)
+        return tokens * (sum(costs.flops + tokens * costs.pair_flops for costs in measured) + 2 * others)
     if model.block_sizes:
         return tokens * (len(stage.layers) * model.block_flops + 2 * stage.head * model.vocab_size * model.hidden_size)
     weights = _matrices(model, stage) + len(stage.layers) * adapter_parameters(model)
@@ -38,7 +42,7 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
 
 
 def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
-    """Return the FLOPs of the backward skip those of the forward pass. Frozen weights need no gradient."""
+    """Return the ratio of the backward pass's FLOPs to the forward pass's. Frozen weights need no gradient."""
     frozen = 2 * tokens * _matrices(model, stage) if model.lora_rank else 0
     return BACKWARD_COST - frozen / max(1, forward_flops(model, stage, tokens))
 
@@ -53,8 +57,8 @@ def muon_flops(model: ModelConfig, stage: StageSpec) -> int:
     if model.lora_rank:
         return 4 * MUON_ITERATIONS * model.lora_rank * _adapters(model, stage)
     if model.generic:
-        matrices = (one for layer in stage.layers for one in model.generic.kind(layer).matrices)
-        return 2 * MUON_ITERATIONS * sum(max(1, one.experts) * _muon_products(one.shape) for one in matrices)
+        matrices = (matrix for layer in stage.layers for matrix in model.generic.kind(layer).matrices)
+        return 2 * MUON_ITERATIONS * sum(max(1, matrix.experts) * _muon_products(matrix.shape) for matrix in matrices)
     if model.block_sizes:
         products = 3 * model.hidden_size * block_parameters(model)
     else:
@@ -63,6 +67,10 @@ def muon_flops(model: ModelConfig, stage: StageSpec) -> int:
 
 
 def _muon_products(shape: tuple[int, ...]) -> int:
+    """Return the multiply-adds of one Newton-Schulz iteration on a matrix X of small x large values.
+
+    A = X @ X.T and the final matmul with X take small * small * large each, and A @ A takes small ** 3.
+    """
     small, large = sorted(shape)
     return small * small * (2 * large + small)
 
@@ -72,7 +80,7 @@ def _adapters(model: ModelConfig, stage: StageSpec) -> int:
 
 
 def _matrices(model: ModelConfig, stage: StageSpec) -> int:
-    measured = sum(one.matrix_flops for one in model.measured(stage.layers)) // 2
-    return (
-        measured or len(stage.layers) * matrix_parameters(model)
-    ) + stage.head * model.vocab_size * model.hidden_size
+    """Return the number of matrix weights that one token is multiplied with in a stage, without adapters."""
+    measured = sum(costs.matrix_flops for costs in model.measured(stage.layers)) // 2
+    in_blocks = measured or len(stage.layers) * matrix_parameters(model)
+    return in_blocks + stage.head * model.vocab_size * model.hidden_size

@@ -1,4 +1,8 @@
-"""How much memory the weights of a stage take, with the choices of `model.frozen`. Does not import torch."""
+"""How much memory the weights of a stage take, with the choices of `model.frozen`. Does not import torch.
+
+Weights that are not trained can be stored in a smaller format than the compute dtype. A matmul then *widens* them,
+which means converts them to the compute dtype, one *tile* (a part of the matrix) at a time.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from sharding.plan.presets import largest_matrix, table_width
 BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "int6": 0.75 + 4 / 64, "nf4": 0.5 + 4 / 64}
 """A quantised matrix has one fp32 scale for each 64 values."""
 ROUNDED = ("int8", "int6", "nf4")
-"""The types that Tessera rounds weights to."""
+"""The formats that Tessera rounds weights to."""
 
 # This many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls.
 CPU_TILE = 1 << 21
@@ -25,9 +29,9 @@ class WeightBytes:
     parameters: int
     """The bytes of torch's parameters, which ZeRO 3 can split."""
     frozen: int = 0
-    """The bytes of the matrices and the head in the type of `model.frozen`."""
+    """The bytes of the matrices and the head in the format of `model.frozen`."""
     embedding: int = 0
-    """This is a frozen embedding, which stays in the machine's memory."""
+    """The bytes of a frozen embedding, which stays in host memory."""
 
     @property
     def total(self) -> int:
@@ -36,7 +40,7 @@ class WeightBytes:
 
 
 def held_bytes(model: ModelConfig, *, of_experts: bool = True) -> float:
-    """Return the bytes of a parameter of the frozen matrices; 0 if they have the type that is computed with."""
+    """Return the bytes per parameter of the frozen matrices; 0 if they are stored in the compute dtype."""
     if model.frozen != "published":
         return BYTES_PER_PARAMETER.get(model.frozen, 0.0)
     has_experts = model.generic is not None and model.generic.has_router
@@ -60,10 +64,10 @@ def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: boo
     trained = trained_parameters(model, stage) if model.lora_rank else 0
     blocks = count - trained - (stage.embedding + stage.head) * table  # norms and biases are too few to matter
     held = held_bytes(model) * blocks
-    if model.generic:  # routers and the projections of Mamba are not
-        matrices = [one for layer in stage.layers for one in model.generic.kind(layer).matrices]
-        blocks = sum(one.size for one in matrices)
-        held = sum(one.size * held_bytes(model, of_experts=one.experts > 0) for one in matrices)
+    if model.generic:  # routers and the projections of Mamba are not stored in the frozen format
+        matrices = [matrix for layer in stage.layers for matrix in model.generic.kind(layer).matrices]
+        blocks = sum(matrix.size for matrix in matrices)
+        held = sum(matrix.size * held_bytes(model, of_experts=matrix.experts > 0) for matrix in matrices)
     others = count - blocks - (stage.embedding + stage.head) * table
     frozen = round(held) + 2 * table * stage.head
     return WeightBytes(size * others, frozen, 2 * table * stage.embedding)
@@ -75,9 +79,9 @@ def experts_in_a_group(values: int) -> int:
 
 
 def tile_bytes(model: ModelConfig, size: int, *, on_gpu: bool) -> int:
-    """Return the memory of the part of a frozen matrix that is widened for a product, or of a group of experts."""
+    """Return the bytes of the tile that is widened for a matmul: a part of a frozen matrix, or a group of experts."""
     kinds = model.generic.kinds if model.generic and model.lora_rank and on_gpu else ()
-    if experts := max((one.size for kind in kinds for one in kind.matrices if one.experts), default=0):
+    if experts := max((matrix.size for kind in kinds for matrix in kind.matrices if matrix.experts), default=0):
         gathered = held_bytes(model) + unpacking_bytes(model)
         return round((size + gathered) * min(GPU_TILE, max(experts, largest_matrix(model))))
     if model.frozen == "model" or held_bytes(model) == size:

@@ -1,4 +1,4 @@
-"""How the ranks that hold the same slices add up their gradients, given their spare memory. No torch.
+"""Chooses how data parallel ranks add up their gradients, given their spare memory. Does not import torch.
 
 `estimate_memory` gives the least that a shard needs: a rank then keeps its part of the sum, and gradients travel to it
 in buckets during every backward pass. A rank that has room for the whole sum keeps that instead, and the ranks exchange
@@ -44,14 +44,14 @@ class GradientSums:
 def gradient_sums(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, room: float, *, on_gpu: bool = True, codec_values: int = 0
 ) -> GradientSums:
-    """Return the way with the least traffic that fits.
+    """Choose the way of summing that has the least traffic and fits into `room`.
 
     Args:
-        model: of the run.
-        stage: that the participant computes.
-        local: its devices.
+        model: the run's model.
+        stage: the participant's stage.
+        local: how its devices share the stage.
         room: the bytes that the fullest device has beyond `estimate_memory`; see `keeping.room_on_card`.
-        on_gpu: whether the devices are cards. With `local.dtype=auto`, those are assumed to compute in bf16.
+        on_gpu: whether the devices are GPUs. With `local.dtype=auto`, those are assumed to compute in bf16.
         codec_values: the size of the codecs' sums, which travel with the gradient.
     """
     ranks = local.copies
@@ -60,7 +60,7 @@ def gradient_sums(
     share = rank_share(model, stage, local)
     values = round(trained_parameters(model, stage) * share.trained) + codec_values
     part = -(-values // ranks)
-    # The least memory has a place for a copy of a rank's piece of one parameter, and for the update's blocks.
+    # `estimate_memory` already includes a copy of a rank's piece of one parameter, and for the update's blocks.
     largest = min(part, round(largest_parameter(model, stage) * share.dense))
     largest_bucket = -(-values // FEWEST_BUCKETS)
     smallest_bucket = max(1, min(MIN_BUCKET, largest_bucket), largest // BUCKET_COPIES)
@@ -80,7 +80,7 @@ def gradient_sums(
 def update_bucket(values: int, largest: int) -> int:
     """Return the values of a bucket in which the update moves parameters with this many values together.
 
-    A shard's least memory has a place for the `largest` of them. A small stage gets smaller buckets, too.
+    `estimate_memory` already includes the `largest` parameter. A small stage gets smaller buckets, too.
     """
     return max(1, largest, min(MIN_BUCKET, values // FEWEST_UPDATE_BUCKETS))
 

@@ -1,4 +1,7 @@
-"""The model's layers, in which shares of it are counted: unlike stages, they are the same in every layout.
+"""Computes which share of the model a set of stages amounts to, to enforce `layout.max_model_share`.
+
+That setting limits how much of the model one participant's key, or one group, may get. Shares are counted in layers,
+because layers, unlike stages, are the same in every layout.
 
 The embedding is layer 0, block i is layer i + 1, and the final norm with the head is the last layer.
 """
@@ -13,6 +16,7 @@ from sharding.plan.partition import StageSpec, is_within, partition
 from sharding.plan.presets import embedding_parameters, head_parameters, layer_parameters, parameter_count
 
 MAX_SEARCHED = 64
+"""The beam width of the search in `fewest_with_all`."""
 
 
 def stage_layers(stage: StageSpec) -> range:
@@ -62,7 +66,7 @@ class LayerShares:
         lacking = {whole}
         for count in range(1, len(distinct) + 1):
             # Somebody has to bring the first layer that is lacking, so only those who have it are tried.
-            lacking = {rest - one for rest in lacking for one in distinct if min(rest) in one}
+            lacking = {rest - layers for rest in lacking for layers in distinct if min(rest) in layers}
             if frozenset() in lacking:
                 return count
             lacking = set(sorted(lacking, key=lambda rest: (len(rest), sorted(rest)))[:MAX_SEARCHED])
@@ -72,7 +76,7 @@ class LayerShares:
         """Return the stages that no holder of another stage may take over, with the least share that one would get."""
         stages = range(len(self.stages))
         least = {
-            one: min((self.share(self.layers([one, other])) for other in stages if other != one), default=0.0)
-            for one in stages
+            stage: min((self.share(self.layers([stage, other])) for other in stages if other != stage), default=0.0)
+            for stage in stages
         }
         return {stage: share for stage, share in least.items() if not is_within(share, self.limit)}

@@ -43,7 +43,7 @@ def learning_rate(config: OptimizerConfig, step: int, total_steps: int) -> float
 
 
 def _linear(config: OptimizerConfig, step: int, total_steps: int) -> float:
-    """Unlike the others, it warms up from 0, and reaches its floor only after the last update."""
+    """Return the factor of the linear schedule. It warms up from 0, and reaches its floor after the last update."""
     if step < config.warmup_steps:
         return step / config.warmup_steps
     remaining = max(0, total_steps - step) / max(1, total_steps - config.warmup_steps)

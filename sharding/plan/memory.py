@@ -1,4 +1,9 @@
-"""How much memory a shard needs at most, from the model and the settings. Does not import torch.
+"""Estimates the peak memory of one shard from the model and the settings. Does not import torch.
+
+The estimate tells whether a stage fits a machine before anything is allocated. `estimate_memory` is the entry point. It
+adds up weights, optimizer state, gradients, activations and temporary tensors, separately for host and GPU. Throughout
+the file, `size` is the bytes of one value in the compute dtype, and `share` is the fraction of a layer that the largest
+tensor parallel rank holds. `sharding.plan.holders` explains holders.
 
 The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory, in the
 layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model. Those for
@@ -46,7 +51,7 @@ STAGING = 64 << 20
 """Blocks in which a shard copies to and from a GPU, and updates there."""
 AVERAGE_PIECE = 1 << 22
 PIECE_COPIES = 8
-"""A card rounds and takes the outer step with this many values at once, and has so many fp32 copies of them."""
+"""A GPU rounds and takes the outer step with this many values at once, and has so many fp32 copies of them."""
 LEARNING_ROWS = 2050
 LEARNING_COPIES = 10
 """A codec corrects this many rows of its table at once. It has so many float64 copies of them, or of its basis."""
@@ -68,7 +73,7 @@ DISK_BYTES_PER_S = 400 << 20
 MUON_COPIES = 12
 """Temporary fp32 copies of the matrix that Muon orthogonalises."""
 CUSTOM_COPIES = 4
-"""The same of any parameter in a custom optimizer's step. This is assumed, not measured."""
+"""Temporary fp32 copies of any parameter in a custom optimizer's step. This is assumed, not measured."""
 PASS_OVERHEAD = 0.2
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
 
@@ -79,7 +84,7 @@ RECORDED_SHARE = 0.5
 BLOCK_GRADIENTS = 0.35
 """On a GPU, the gradients inside one block take this share of what the block has kept."""
 ALLOCATOR_GAPS = 0.05
-"""This share of the activations is left for the gaps in CUDA's allocator. It was not measured on a card."""
+"""This share of the activations is left for the gaps in CUDA's allocator. It was not measured on a GPU."""
 CHECKPOINT_SHARE = 0.35
 """The fraction of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 FINAL_NORM_COPIES = 6
@@ -111,11 +116,11 @@ class Duties:
     """The number of replicas of its stage."""
     averaging: AveragingConfig = dataclasses.field(default_factory=AveragingConfig)
     snapshots: bool = False
-    """Whether it writes them."""
+    """Whether it writes snapshots."""
     checkpoints: bool = False
-    """The same."""
+    """Whether it writes checkpoints."""
     checks: bool = False
-    """Whether it computes the microbatches of others again."""
+    """Whether it recomputes other replicas' microbatches, to check their results."""
     codec_values: int = 0
     """The size of what its codecs learn, which is about that of their sums."""
     spares_disk: bool = False
@@ -176,52 +181,59 @@ def estimate_memory(
 ) -> MemoryEstimate:
     """Return what each shard of a participant needs, with its share of what the control process needs.
 
-    What offload=disk keeps in files is left out. So is what `local.activation_checkpointing=auto` keeps on a card that
+    What offload=disk keeps in files is left out. So is what `local.activation_checkpointing=auto` keeps on a GPU that
     has room for more; see `sharding.plan.keeping`. Data parallel ranks with room also keep the whole sum of their
     gradients; `sharding.plan.gradient_sums` says when, and how much that adds.
     """
     local = local.for_device()
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
     ranks = local.copies
-    size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
+    size = 2 if is_bf16 else FP32
+    zero = max(2, local.zero_stage) if is_bf16 else local.zero_stage
     shares = rank_share(model, stage, local)
     share = shares.dense
     offloads = local.offload != "none"
+
+    # Weights and optimizer state. `values` counts a rank's trained values, and `held` all of its parameters.
     trained = trained_parameters(model, stage)
     weights = weight_bytes(model, stage, size, on_gpu=on_gpu)
     values = round(trained * shares.trained)
     held = round(weights.parameters / size * shares.weights)
     frozen = round(weights.frozen * shares.weights)
-    part = FP32 * values // ranks
-    inner = traits(optimizer)
-    ends = table_parameters(model, stage)
-    moments = inner.state_values(model, stage)
+    fp32_partition = FP32 * values // ranks
+    inner_traits = traits(optimizer)
+    table_values = table_parameters(model, stage)
+    moments = inner_traits.state_values(model, stage)
     # Muon's matrices have one momentum, which stays on the device.
-    matrices = trained - ends if inner.orthogonalizes else 0
-    if inner.is_custom:  # each rank has the state of some whole parameters
+    matrices = trained - table_values if inner_traits.orthogonalizes else 0
+    if inner_traits.is_custom:  # each rank has the state of some whole parameters
         own_moments = FP32 * moments // local.world_size
     else:
-        elementwise = round(ends * share) if inner.orthogonalizes else values
-        own_moments = round(inner.other_state * FP32) * elementwise // (ranks if zero else 1)
+        elementwise = round(table_values * share) if inner_traits.orthogonalizes else values
+        own_moments = round(inner_traits.other_state * FP32) * elementwise // (ranks if zero else 1)
     # The EMA is divided as the master weights are. With local steps, it is beside the start weights.
     ema = FP32 * ema_values(optimizer, model, stage)
     common_ema = ema if duties.averaging.has_local_steps else 0
     own_moments += round((ema - common_ema) * shares.trained) // (ranks if zero else 1)
     state = MemoryParts(
-        master_weights=part if is_bf16 or offloads else 0,  # else the parameters are their own
+        master_weights=fp32_partition if is_bf16 or offloads else 0,  # else the parameters are their own
         optimizer_state=own_moments,
     )
     partitions = MemoryParts(parameters=size * held // ranks + frozen if zero == 3 else 0)
+
+    # Activations, and the temporary tensors of the update and of the passes.
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
     largest = largest_parameter(model, stage)
     puts_together = local.slices > 1 and (duties.exports_gradient or (zero == 0 and ranks > 1))
-    update = FP32 * (
-        puts_together * trained // local.world_size
-        + round(trained * shares.replicated) // (ranks * local.expert_parallel)  # what expert ranks add up
-        + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
-        + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
-    )
-    if inner.is_custom:
+    update_values = round(trained * shares.replicated) // (ranks * local.expert_parallel)  # what expert ranks add up
+    if puts_together:  # the gradient's slices are joined into whole parameters
+        update_values += trained // local.world_size
+    if local.world_size > 1:
+        update_values += 2 * largest + 2 * matrices // local.world_size
+    if matrices:
+        update_values += MUON_COPIES * min(trained, largest_matrix(model))
+    update = FP32 * update_values
+    if inner_traits.is_custom:
         copies = _custom_update_bytes(model, trained, largest, local)
         if offloads:
             state = dataclasses.replace(state, working=copies)
@@ -231,27 +243,30 @@ def estimate_memory(
         passes = ALLOCATOR_GAPS * activations + _gpu_temporaries(model, stage, local, work, share, size)
     else:
         single = dataclasses.replace(work, in_flight=1)
-        one = _activations(model, stage, local, single, share, is_bf16=is_bf16, on_gpu=False)
+        of_microbatch = _activations(model, stage, local, single, share, is_bf16=is_bf16, on_gpu=False)
         backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
-        passes = PASS_OVERHEAD * activations + backward * one + tile_bytes(model, size, on_gpu=False)
+        passes = PASS_OVERHEAD * activations + backward * of_microbatch + tile_bytes(model, size, on_gpu=False)
     passes += size * largest * share  # a parameter's gradient
-    learned = FP32 * duties.codec_values
-    passes += learned  # one microbatch's sums
+    codec_bytes = FP32 * duties.codec_values
+    passes += codec_bytes  # one microbatch's sums
     if on_gpu:
         update = max(update, _average_on_card(model, trained, duties))
     computing = MemoryParts(
         parameters=size * min(held, MAX_GATHERED) if zero == 3 else size * held + frozen,
-        optimizer_state=FP32 * matrices // local.world_size + learned,
-        gradients=part + learned,
+        optimizer_state=FP32 * matrices // local.world_size + codec_bytes,
+        gradients=fp32_partition + codec_bytes,
         activations=activations,
         working=round(max(passes, update - activations)),  # the update comes after the passes
     )
+
+    # Host memory outside the engine: averaging, saving, checks and compiled code.
     outer = outer_traits(duties.averaging)
     outer_state = FP32 * outer.state_values(model, stage)
     saved_moments = FP32 * moments + ema - common_ema
     machine = _outside_the_engine(FP32 * trained, saved_moments, outer_state + common_ema, local, duties)
     if common_ema and not duties.only_holds:  # a validation puts all weights together, and in fp32 sets its own aside
-        machine = _sum(machine, MemoryParts(working=common_ema * ((local.world_size > 1) + (not is_bf16))))
+        ema_copies = int(local.world_size > 1) + int(not is_bf16)
+        machine = _sum(machine, MemoryParts(working=common_ema * ema_copies))
     if outer.is_custom:  # it steps copies of the average and the weights, and its state is packed for whoever joins
         copies = (2 * FP32 * trained + outer_state) // local.world_size + CUSTOM_COPIES * FP32 * largest
         machine = _sum(machine, MemoryParts(working=copies))
@@ -261,22 +276,24 @@ def estimate_memory(
     swaps = duties.checks and duties.averaging.has_local_steps and not is_bf16 and not duties.only_holds
     compiles = trained >= COMPILED_FROM and duties.averaging.bits < 16 and duties.control_process
     compilers = compiles + (duties.averaging.has_local_steps and trained // local.world_size >= COMPILED_FROM)
-    machine = _sum(machine, MemoryParts(imports=compilers * COMPILER, working=swaps * FP32 * trained))
+    machine = _sum(machine, MemoryParts(imports=compilers * COMPILER, working=FP32 * trained if swaps else 0))
     if duties.only_holds:
         state = MemoryParts()
-        fetched = FP32 * trained + learned  # an average that it catches up with
+        fetched = FP32 * trained + codec_bytes  # an average that it catches up with
         disputed = round(activations + passes)
         if local.activation_checkpointing:  # its heap keeps nothing, so only the inputs of the blocks add up
             blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=False)
             kept = (len(blocks) + 2) * size * max(model.boundary_width, model.hidden_size) + 2 * max(blocks, default=0)
             disputed = min(disputed, work.sequences * work.tokens * kept)
-        computing = MemoryParts(optimizer_state=learned, activations=max(fetched, disputed))
+        computing = MemoryParts(optimizer_state=codec_bytes, activations=max(fetched, disputed))
+
+    # Assign the remaining parts to host or GPU. Without a GPU, everything counts as host memory.
     waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
     if on_gpu and trained >= COMPILED_FROM and duties.averaging.bits < 16 and local.world_size == 1:
         machine = _sum(machine, MemoryParts(averaging=round(trained * (duties.averaging.bits + 0.25) / 8)))  # its codes
     machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * table_share(local)), activations=waiting))
-    # The sums are a part of the average, and the processor corrects a copy of the tables.
-    machine = _sum(machine, MemoryParts(averaging=learned // local.world_size, working=2 * learned))
+    # The sums are a part of the average, and the CPU corrects a copy of the tables.
+    machine = _sum(machine, MemoryParts(averaging=codec_bytes // local.world_size, working=2 * codec_bytes))
     if offloads:
         machine = _sum(machine, partitions, state if local.offload == "cpu" else MemoryParts())
     else:
@@ -287,11 +304,12 @@ def estimate_memory(
         computing = _sum(computing, MemoryParts(imports=_outside_torch(local), working=staged))
     else:
         gaps = round(GATHER_GAPS * size * min(held, MAX_GATHERED)) if zero == 3 and ranks > 1 else 0
-        libraries = MemoryParts(working=CPU_KERNELS + GLOO_BUFFERS * (local.world_size > 1) + gaps)
+        gloo = GLOO_BUFFERS if local.world_size > 1 else 0
+        libraries = MemoryParts(working=CPU_KERNELS + gloo + gaps)
         machine = _sum(machine, computing, libraries)
         computing = MemoryParts()
     if offloads:  # DeepSpeed builds master weights and two buffers in memory, before files or moments exist
-        building = machine.imports + machine.parameters + 2 * part + size * values // ranks
+        building = machine.imports + machine.parameters + 2 * fp32_partition + size * values // ranks
         machine = _sum(machine, MemoryParts(working=max(0, building - machine.total)))
     return MemoryEstimate(machine, computing)
 
@@ -310,9 +328,9 @@ def _outside_torch(local: LocalConfig) -> int:
 
 
 def _average_on_card(model: ModelConfig, trained: int, duties: Duties) -> int:
-    """Return what a card needs to round, to take the outer step, or for its codecs to learn: one after the other."""
+    """Return a GPU's peak for rounding, for the outer step or for its codecs' learning, which run one at a time."""
     has_pieces = duties.averaging.has_local_steps or duties.averaging.bits < 16
-    pieces = has_pieces * PIECE_COPIES * FP32 * min(trained, AVERAGE_PIECE)
+    pieces = PIECE_COPIES * FP32 * min(trained, AVERAGE_PIECE) if has_pieces else 0
     width = model.boundary_width
     block = min(duties.codec_values, width * max(width, LEARNING_ROWS))
     return max(pieces, 2 * FP32 * duties.codec_values + LEARNING_COPIES * 2 * FP32 * block)
@@ -328,14 +346,22 @@ def _custom_update_bytes(model: ModelConfig, trained: int, largest: int, local: 
 def _outside_the_engine(
     weights: int, moments: int, outer_state: int, local: LocalConfig, duties: Duties
 ) -> MemoryParts:
-    """Return a shard's share of it. The three sizes are bytes of the whole stage in fp32."""
+    """Return a shard's share of the host memory for imports, averaging and saving.
+
+    `weights`, `moments` and `outer_state` are bytes of the whole stage in fp32.
+    """
     local_steps = duties.averaging.has_local_steps
     bits = duties.averaging.bits
     # The average takes the gradient's place. Rounded ones are also kept as they were sent.
-    vectors = float(local_steps) if duties.replicas == 1 else 1 + (bits < 32) * bits / 32
+    if duties.replicas == 1:
+        vectors = float(local_steps)
+    elif bits < 32:
+        vectors = 1 + bits / 32
+    else:
+        vectors = 1.0
     common = weights + outer_state if local_steps else 0
-    snapshot = duties.snapshots * (common or weights + moments)
-    checkpoint = duties.checkpoints * ((common or weights) + moments) // duties.replicas
+    snapshot = (common or weights + moments) if duties.snapshots else 0
+    checkpoint = ((common or weights) + moments) // duties.replicas if duties.checkpoints else 0
     if local.world_size == 1:
         snapshot = max(min(snapshot, COPIED_AT_ONCE), snapshot - round(SNAPSHOT_PATIENCE_S * DISK_BYTES_PER_S))
     saving = snapshot + checkpoint
@@ -351,7 +377,7 @@ def _outside_the_engine(
 def _beside_holders(usual: MemoryParts, weights: int, largest: int, local: LocalConfig, duties: Duties) -> MemoryParts:
     """Correct the result of `_outside_the_engine` for a run with holders. `largest`: the bytes of one tensor."""
     sent = round(weights * (duties.averaging.bits + 0.25) / 32)
-    # The average before stays for those who are behind. Who computes also keeps the terms of its sums for a check.
+    # The previous average is kept for replicas that lag. One that computes also keeps its sums' terms for a check.
     kept = sent if duties.only_holds else 4 * sent + weights // 2
     sums = 2 * FP32 * duties.codec_values  # as they were sent, and those of the other side or for a newcomer
     saving = min(usual.saving, COPIED_AT_ONCE) + largest
@@ -384,20 +410,22 @@ def _gpu_temporaries(
     tokens = local.rank_tokens(work.sequences, work.tokens)
     block = tokens * max(_blocks_bytes(model, stage, local, work, share, size, on_gpu=True), default=0)
     records = work.weights_apart and not (model.lora_rank or local.activation_checkpointing)
-    backward = block * (BLOCK_GRADIENTS + records * RECORDED_SHARE * len(stage.layers))
+    recorded = RECORDED_SHARE * len(stage.layers) if records else 0.0
+    backward = block * (BLOCK_GRADIENTS + recorded)
     backward += tile_bytes(model, size, on_gpu=True)
     if model.generic and not model.lora_rank:  # one matrix of all experts: its gradient, or the copy that stacks it
-        tensors = (one for layer in stage.layers for one in model.generic.kind(layer).matrices)
+        tensors = (matrix for layer in stage.layers for matrix in model.generic.kind(layer).matrices)
         backward += size * max(
-            (one.size * expert_share(one.experts, local) for one in tensors if one.experts), default=0
+            (matrix.size * expert_share(matrix.experts, local) for matrix in tensors if matrix.experts), default=0
         )
     if not stage.head:
         return backward
     logits = chunk_tokens(tokens, model.vocab_size, model.hidden_size) * model.vocab_size * table_share(local)
     is_fetched = local.zero_stage == 3 and local.offload != "none"
     has_tiles = model.frozen != "model" and (size == FP32 or is_fetched)
-    tile = has_tiles * size * min(GPU_TILE, model.vocab_size * model.hidden_size)
-    loss = max(logits * (2 * FP32 + (size < FP32) * size), logits * size + tile)
+    tile = size * min(GPU_TILE, model.vocab_size * model.hidden_size) if has_tiles else 0
+    bytes_per_logit = 2 * FP32 + size if size < FP32 else 2 * FP32
+    loss = max(logits * bytes_per_logit, logits * size + tile)
     return max(backward, loss - block * local.recomputes)
 
 
@@ -419,9 +447,9 @@ def _blocks_bytes(
 ) -> list[int]:
     """Return what each block of a stage keeps of one token: as it was measured, or by the built-in decoder's
     formula."""
-    has_masks = local.context_parallel == 1  # otherwise documents attend one by one
+    mask_size = size if local.context_parallel == 1 else 0  # otherwise documents attend one by one, without a mask
     measured = [
-        costs.kept(work.tokens, is_bf16=size < FP32) + has_masks * size * _mask_values(model, costs, work.tokens)
+        costs.kept(work.tokens, is_bf16=size < FP32) + mask_size * _mask_values(model, costs, work.tokens)
         for costs in model.measured(stage.layers)
     ]
     if model.generic and local.tensor_parallel > 1:
@@ -446,7 +474,10 @@ def _norm_bytes(model: ModelConfig, stage: StageSpec, size: int) -> int:
 
 
 def _mask_values(model: ModelConfig, costs: LayerCosts, tokens: int) -> int:
-    """With document masks, transformers' attention keeps a row of the mask, and keys and values for each query head."""
+    """Return the extra values per token that transformers' attention keeps with document masks.
+
+    They are a row of the mask, and a copy of the keys and values for each query head.
+    """
     if not (model.mask_documents and costs.cache):
         return 0
     return tokens + costs.cache // FP32 * max(0, model.num_heads // model.num_kv_heads - 1)
@@ -468,8 +499,11 @@ def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int
         values += (model.num_heads * share + 2 * FP32 / size) * model.head_size
     if model.lora_rank:  # a frozen matrix keeps its input only for an adapter
         adapted = set(adapted_matrices(model))
-        unused = sum(adapted.isdisjoint(one) for one in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")))
-        values += len(adapted) * model.lora_rank - unused * model.hidden_size - ("down_proj" not in adapted) * columns
+        unused = sum(
+            adapted.isdisjoint(readers) for readers in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
+        )
+        unused_columns = 0 if "down_proj" in adapted else columns
+        values += len(adapted) * model.lora_rank - unused * model.hidden_size - unused_columns
     return model.block_activations or round(size * values)
 
 
@@ -495,7 +529,7 @@ def _activations(
     if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host; one comes back early
         kept = 4 * size * model.boundary_width + block
     elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
-        kept = flying * sum(round(CHECKPOINT_SHARE * one) for one in blocks) + 2 * block
+        kept = flying * sum(round(CHECKPOINT_SHARE * block_bytes) for block_bytes in blocks) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
@@ -508,4 +542,4 @@ def _activations(
 
 
 def _sum(*parts: MemoryParts) -> MemoryParts:
-    return MemoryParts(*map(sum, zip(*(vars(one).values() for one in parts), strict=True)))
+    return MemoryParts(*map(sum, zip(*(vars(part).values() for part in parts), strict=True)))

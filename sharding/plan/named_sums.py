@@ -1,4 +1,6 @@
-"""Named sums: the auxiliary losses, reported values and experts' loads of microbatches. Does not import torch.
+"""Carries auxiliary losses, reported values and experts' loads from the passes to a step's metrics. No torch.
+
+These values are called *named sums*. An expert's *load* is the number of tokens that it has got.
 
 A pass makes them (`sharding.model.named_sums`). A replica adds those of each microbatch that it counts, so they are in
 its report exactly as often as the gradient is in its sum. The leader makes a step's metrics of all reports.
@@ -28,7 +30,7 @@ EXPERT_LOAD = "expert_load/layer_"
 Metrics = tuple[tuple[str, float], ...]
 """The names and values of a step."""
 LoadSigns = tuple[tuple[int, bytes], ...]
-"""Layers with experts. Each has two bits for an expert: whether its load was above the mean, and whether below."""
+"""Pairs of a layer and two bits per expert: whether the expert's load was above the mean, and whether below."""
 
 
 @dataclass(frozen=True)
@@ -124,19 +126,19 @@ def load_signs(sums: NamedSums) -> LoadSigns:
     signs = []
     for layer, packed in sorted(sums.loads.items()):
         load_E = load_of(packed)
-        excess_E = load_E * len(load_E) - load_E.sum()
+        excess_E = load_E * len(load_E) - load_E.sum()  # has the sign of load - mean, and stays an integer
         signs.append((layer, np.packbits(np.stack([excess_E > 0, excess_E < 0], 1)).tobytes()))
     return tuple(signs)
 
 
 def are_metrics(metrics: Metrics, signs: LoadSigns, layers: Collection[int]) -> bool:
     """Whether `step_metrics` and `load_signs` can have returned these, for a model with experts in these layers."""
-    return (
-        len(metrics) <= MAX_NAMES + len(layers)
-        and all(NAME.fullmatch(name) and math.isfinite(value) for name, value in metrics)
-        and len(signs) <= len(layers)
-        and all(layer in layers and len(packed) <= len(LOAD_BYTES) // 4 for layer, packed in signs)
-    )
+    if len(metrics) > MAX_NAMES + len(layers):
+        return False
+    if not all(NAME.fullmatch(name) and math.isfinite(value) for name, value in metrics):
+        return False
+    most_bytes = len(LOAD_BYTES) // 4  # two bits for each expert
+    return len(signs) <= len(layers) and all(layer in layers and len(packed) <= most_bytes for layer, packed in signs)
 
 
 def signs_of(packed: bytes, experts: int) -> npt.NDArray[np.float32]:

@@ -1,7 +1,8 @@
-"""What planner, door and size checks know of an optimizer, built in or custom. Does not import torch.
+"""Describes an optimizer, built in or custom, by its *traits*, such as the size of its state. No torch.
 
-They ask for these traits, and never for a name. A custom optimizer's are in the config, where the launcher has
-written them (`sharding.custom_optimizer.optimizer_trial`).
+The planner, the admission server and the size checks ask for traits, and never for an optimizer's name. The launcher
+measures a custom optimizer's traits and writes them into the config (`sharding.custom_optimizer.optimizer_trial`).
+The *inner* optimizer takes the ordinary steps. The *outer* one takes a step after each round of local steps.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Run(Protocol):
 
 @dataclass(frozen=True)
 class Traits:
-    """An inner or an outer optimizer."""
+    """The properties of an inner or an outer optimizer."""
 
     hidden_state: float
     """The fp32 values of its state for each value of a matrix in the decoder blocks."""
@@ -107,6 +108,7 @@ def outer_traits(averaging: AveragingConfig) -> Traits:
 
 
 def _described(kind: str, name: str, description: Mapping[str, Any]) -> Traits:
+    """Read a custom optimizer's traits from its description in the config. Raises PartError."""
     if not description:  # no launcher has measured it yet
         if not is_known(kind, name):
             known = known_names(kind)
@@ -119,14 +121,14 @@ def _described(kind: str, name: str, description: Mapping[str, Any]) -> Traits:
             "inexact_operation": str() as operation,
             "state_layout": str() as layout,
         } if 0 <= hidden <= MAX_STATE and 0 <= other <= MAX_STATE and re.fullmatch("[0-9a-f]{8}", layout):
-            found = Traits(hidden, other, is_custom=True, inexact_operation=operation, state_layout=layout)
+            measured = Traits(hidden, other, is_custom=True, inexact_operation=operation, state_layout=layout)
             # These two are absent unless they are needed, so that a stored run keeps its description and its hash.
-            found = replace(found, has_modes=description.get("has_modes") is True)
+            measured = replace(measured, has_modes=description.get("has_modes") is True)
             match description.get("saved_attributes"):
                 case None:
-                    return found
+                    return measured
                 case list(labels) if all(isinstance(label, str) for label in labels):
-                    return replace(found, saved_attributes=tuple(labels))
+                    return replace(measured, saved_attributes=tuple(labels))
     raise PartError(f"The description of the {kind} {name!r} is malformed. Leave it out: the launcher sets it.")
 
 
@@ -156,9 +158,9 @@ def checkpoint_values(run: Run, stage: StageSpec) -> int:
 
 def unpriced(run: Run) -> list[str]:
     """Return the settings that name optimizers whose effect on the loss nobody has measured."""
-    found = []
+    settings = []
     if traits(run.optimizer).is_custom:
-        found.append(f"optimizer.name={run.optimizer.name}")
+        settings.append(f"optimizer.name={run.optimizer.name}")
     if outer_traits(run.averaging).is_custom:
-        found.append(f"averaging.outer_optimizer={run.averaging.outer_optimizer}")
-    return found
+        settings.append(f"averaging.outer_optimizer={run.averaging.outer_optimizer}")
+    return settings

@@ -76,7 +76,10 @@ def scored_pair(train: TrainConfig, position: int) -> int:
 
 @lru_cache(maxsize=4)
 def _order(count: int, seed: int, epoch: int) -> npt.NDArray[np.intp]:
-    """A hash gives the same order with every version of NumPy, which its generators do not promise."""
+    """Return the shuffled order of an epoch's pairs.
+
+    It sorts by a hash, because NumPy's generators do not promise the same order in every version.
+    """
     keys = np.frombuffer(hashlib.shake_128(f"pairs {seed} {epoch}".encode()).digest(8 * count), "<u8")
     return np.argsort(keys, kind="stable")
 

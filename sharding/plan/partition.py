@@ -72,7 +72,7 @@ def partition(model: ModelConfig, stages: int, layers_per_stage: Sequence[int] =
     """Partition the model into `stages` contiguous stages of at least one block each.
 
     Args:
-        model: to partition.
+        model: the model to partition.
         stages: number of stages.
         layers_per_stage: blocks of each stage; empty for the best balance.
 
@@ -121,6 +121,10 @@ def layer_kinds(model: ModelConfig, spec: StageSpec) -> tuple[int, ...]:
 
 
 def _unlike_layers(model: ModelConfig, stages: int) -> tuple[int, ...]:
+    """Return the number of blocks of each stage, for a model whose layers differ in size.
+
+    The layers that must be on the first stage are treated as a single one.
+    """
     sizes = layer_parameters(model)
     least = first_stage_layers(model)
     sizes[0] += embedding_parameters(model)
@@ -136,6 +140,7 @@ def _even_ranges(sizes: tuple[int, ...], count: int) -> tuple[int, ...]:
     Between equally good beginnings, the sum of the squares decides.
     """
     sums = list(accumulate(sizes, initial=0))
+    # End of a prefix -> its best cut into `done` ranges: largest sum, sum of squares, and lengths.
     best: dict[int, tuple[int, int, tuple[int, ...]]] = {0: (0, 0, ())}
     for done in range(1, count + 1):
         best = {
@@ -163,12 +168,12 @@ def _stages(blocks: Sequence[int]) -> tuple[StageSpec, ...]:
 
 def _check_layers(model: ModelConfig, stages: int, layers_per_stage: Sequence[int]) -> None:
     """Raise ValueError unless there is a number for each stage, and their sum is that of the model's layers."""
-    given = f"layout.layers_per_stage = {list(layers_per_stage)}"
+    named = f"layout.layers_per_stage = {list(layers_per_stage)}"
     if len(layers_per_stage) != stages:
-        raise ValueError(f"{given} has {len(layers_per_stage)} numbers for layout.stages = {stages}: give one a stage.")
+        raise ValueError(f"{named} has {len(layers_per_stage)} numbers for layout.stages = {stages}: give one a stage.")
     if sum(layers_per_stage) != model.num_layers or min(layers_per_stage) < 1:
         raise ValueError(
-            f"{given} is {sum(layers_per_stage)} layers in all, but the model has {model.num_layers}: give every stage "
+            f"{named} is {sum(layers_per_stage)} layers in all, but the model has {model.num_layers}: give every stage "
             f"at least one, and {model.num_layers} together."
         )
 
@@ -223,7 +228,7 @@ def stage_parameters(model: ModelConfig, spec: StageSpec) -> int:
 
 
 def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
-    """Return how many of them have gradients and optimizer state, and are averaged and saved."""
+    """Return how many of a stage's parameters have gradients and optimizer state, and are averaged and saved."""
     if not model.lora_rank:
         return stage_parameters(model, spec)
     rows = (spec.embedding + spec.head) * len(model.trained_tokens) * table_width(model)
@@ -233,7 +238,7 @@ def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
 def is_within(held: float, limit: float) -> bool:
     """Whether a share of the model respects `layout.max_model_share`.
 
-    The limit counts to a tenth of a percent: no model has two equal halves, because its last one has the final norm.
+    The limit counts to a tenth of a percent: no model has two equal halves, because its second half has the final norm.
     """
     return held <= limit + 0.001 and (held < 1 - 1e-9 or limit >= 1)
 

@@ -1,4 +1,11 @@
-"""Model sizes by name, and the number of their parameters. Does not import torch, for the sake of MeshActors."""
+"""Defines the named model sizes, validates a model's config, and counts its parameters.
+
+A model has the built-in decoder blocks, a user's custom block (`model.block`, described by `model.custom`), or layers
+of transformers (described by `model.generic`). The counts cover all three. An *adapter* is a pair of LoRA matrices. The
+file does not import torch, because MeshActors use it.
+
+Legend: D hidden size, V vocabulary.
+"""
 
 from __future__ import annotations
 
@@ -112,15 +119,17 @@ def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
         raise ValueError("The head of this model has a bias, so no tokens can be added to it: use its own tokenizer.")
     if model.block:
         raise ValueError(f"model.block = {model.block} cannot replace the layers of transformers. Leave it out.")
-    if model.lora_rank and not (model.lora_targets and all(architecture.targets([one]) for one in model.lora_targets)):
-        known = [*dict.fromkeys(one.rpartition(".")[2] for one in architecture.targets()), ALL_LINEAR]
+    if model.lora_rank and not (
+        model.lora_targets and all(architecture.targets([target]) for target in model.lora_targets)
+    ):
+        known = [*dict.fromkeys(target.rpartition(".")[2] for target in architecture.targets()), ALL_LINEAR]
         raise _wrong_targets(model, known)
 
 
 def embedding_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of the token embedding, V x D, with whatever else comes before the layers."""
     if model.generic:
-        return sum(one.size for one in model.generic.first) + _added_rows(model, model.generic.tables[0])
+        return sum(tensor.size for tensor in model.generic.first) + _added_rows(model, model.generic.tables[0])
     return model.vocab_size * model.hidden_size
 
 
@@ -142,12 +151,12 @@ def block_matrices(model: ModelConfig) -> dict[str, tuple[int, int]]:
 
 
 def _targets(model: ModelConfig) -> set[str]:
-    """The adapter of a custom block's export names the matrices as `tessera.nn` does."""
+    """Return `model.lora_targets` by peft's names. A custom block's exported adapter has those of `tessera.nn`."""
     return {TARGETS.get(name, name) if model.block else name for name in model.lora_targets}
 
 
 def adapted_matrices(model: ModelConfig) -> list[str]:
-    """Return the names of those that have an adapter."""
+    """Return the names of the matrices that have an adapter."""
     wanted = _targets(model) if model.lora_rank else set()
     if model.generic:
         return model.generic.targets(wanted)
@@ -174,6 +183,7 @@ def block_parameters(model: ModelConfig) -> int:
         return sum(layer_parameters(model)) // model.num_layers
     if model.block_sizes:
         return sum(model.block_sizes)
+    # Qwen2 has biases for queries, keys and values. Qwen3 has norms for queries and keys.
     vectors = {"qwen2": model.num_heads + 2 * model.num_kv_heads, "qwen3": 2}.get(model.family, 0) * model.head_size
     return matrix_parameters(model) + adapter_parameters(model) + 2 * model.hidden_size + vectors
 
@@ -185,8 +195,10 @@ def layer_adapters(model: ModelConfig) -> list[int]:
         return [sum(map(math.prod, shapes[kind])) for kind in custom.layers]
     if not model.generic:
         return [adapter_parameters(model)] * model.num_layers
-    adapted = ([one for one in kind.matrices if one.is_target(model.lora_targets)] for kind in model.generic.kinds)
-    sizes = [model.lora_rank * sum(sum(one.shape) for one in matrices) for matrices in adapted]
+    adapted = (
+        [matrix for matrix in kind.matrices if matrix.is_target(model.lora_targets)] for kind in model.generic.kinds
+    )
+    sizes = [model.lora_rank * sum(sum(matrix.shape) for matrix in matrices) for matrices in adapted]
     return [sizes[kind] for kind in model.generic.layers]
 
 
@@ -200,7 +212,7 @@ def layer_parameters(model: ModelConfig) -> list[int]:
 def largest_matrix(model: ModelConfig) -> int:
     """Return the number of values of the largest parameter of any layer."""
     if model.generic:
-        return max(math.prod(one.shape) for kind in model.generic.kinds for one in kind.tensors)
+        return max(math.prod(tensor.shape) for kind in model.generic.kinds for tensor in kind.tensors)
     return max(model.block_sizes, default=model.hidden_size * model.intermediate_size)
 
 
@@ -216,7 +228,7 @@ def _added_rows(model: ModelConfig, table: TensorSpec) -> int:
 def head_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of the final norm and the untied head, D + V x D."""
     if model.generic:
-        return sum(one.size for one in model.generic.last) + _added_rows(model, model.generic.tables[1])
+        return sum(tensor.size for tensor in model.generic.last) + _added_rows(model, model.generic.tables[1])
     return model.hidden_size + model.vocab_size * model.hidden_size
 
 
@@ -227,7 +239,7 @@ def parameter_count(model: ModelConfig) -> int:
 
 
 def _wrong_targets(model: ModelConfig, known: Iterable[str]) -> ValueError:
-    if model.adapter:  # it has decided the setting
+    if model.adapter:  # `model.lora_targets` then comes from the adapter
         return ValueError(
             f"The adapter {model.adapter} adapts {', '.join(model.lora_targets)}, but only these can have LoRA here: "
             f"{', '.join(known)}. Merge it into its model with peft, and name the result."

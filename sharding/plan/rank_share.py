@@ -20,13 +20,13 @@ class RankShare:
     """The shares of a stage's values on its largest rank, before ZeRO divides them among the copies."""
 
     weights: float = 1.0
-    """Of all weights, trained or frozen."""
+    """The share of all weights, trained or frozen."""
     trained: float = 1.0
-    """Of the trained ones."""
+    """The share of the trained weights."""
     replicated: float = 0.0
     """The part of `trained` that every expert parallel rank holds, so that they add its gradients in each step."""
     dense: float = 1.0
-    """Of a parameter that belongs to no expert."""
+    """The share of a parameter that belongs to no expert."""
 
 
 def rank_share(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> RankShare:
@@ -37,7 +37,7 @@ def rank_share(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> Rank
         share = held_share(model, local.tensor_weights)
         return RankShare(share, share, 0.0, share)
     total = stage_parameters(model, stage)
-    ends = total - sum(layer_parameters(model)[stage.first_layer : stage.last_layer])
+    outside_layers = total - sum(layer_parameters(model)[stage.first_layer : stage.last_layer])
     own_experts = 0.0
     all_experts = 0
     own_others = 0.0
@@ -49,7 +49,7 @@ def rank_share(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> Rank
                 all_experts += count * tensor.size
             else:
                 own_others += count * tensor.size * shares.get(tensor.path, 1.0)
-    own_others += ends * table_share(local)
+    own_others += outside_layers * table_share(local)
     weights = (own_experts + own_others) / total
     dense = own_others / (total - all_experts)
     replicated = own_others / total

@@ -1,4 +1,6 @@
-"""What the cards of one participant send to each other. Does not import torch.
+"""Estimates the collective calls and bytes between the GPUs of one participant. Does not import torch.
+
+`sharding.plan.split_times` turns the result of `rank_traffic` into seconds, to compare ways of splitting a stage.
 
 Bytes are counted as nccl-tests count them, so that a call takes its latency plus its bytes over the *bus bandwidth*.
 Among n ranks, a reduce-scatter or an all-gather counts (n - 1) / n of the whole tensor, an all-reduce twice that, and a
@@ -49,7 +51,7 @@ class RankTraffic:
     data_microbatch: Traffic = Traffic()
     """Buckets of gradients, and the weights that ZeRO 3 gathers, for each microbatch. They travel beside the passes."""
     step: Traffic = Traffic()
-    """The sum, the update's gradients and the new weights, for each step of the optimizer. The cards wait for these."""
+    """The sum, the update's gradients and the new weights, for each step of the optimizer. The GPUs wait for these."""
     hash: Traffic = Traffic()
     """Master weights for the hash of a commit. They travel through the host's memory, beside the next step."""
 
@@ -127,11 +129,15 @@ def activation_traffic(
 def _expert_parallel(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, channel_bytes: int, passes: float
 ) -> Traffic:
-    """In each pass, a token travels to every rank that has one of its experts, and back. Routers count as uniform."""
+    """Return a microbatch's traffic between expert parallel ranks, assuming that routers choose uniformly.
+
+    In each pass, a token travels to every rank that has one of its experts, and back.
+    """
     ranks = local.expert_parallel
     if ranks == 1:
         return Traffic()
     exchanges = 2 * passes * sum(layer_experts(model, layer) > 0 for layer in stage.layers)
+    # The expected number of other ranks that hold at least one of a token's chosen experts.
     destinations = (ranks - 1) * (1 - (1 - 1 / local.slices) ** chosen_experts(model))
     return Traffic(round(exchanges), round(exchanges * destinations * channel_bytes * model.hidden_size))
 
@@ -139,12 +145,15 @@ def _expert_parallel(
 def _context_parallel(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, channel_bytes: int, passes: float
 ) -> Traffic:
-    """In each pass, one all-to-all brings a rank its heads of all tokens, and another returns attention's output."""
+    """Return a microbatch's traffic between context parallel ranks.
+
+    In each pass, one all-to-all brings a rank its heads of all tokens, and another returns attention's output.
+    """
     ranks = local.context_parallel
     if ranks == 1:
         return Traffic()
     share = table_share(local)
-    heads = 2 * model.num_heads * share + 2 * max(model.num_kv_heads * share, ranks)
+    heads = 2 * model.num_heads * share + 2 * max(model.num_kv_heads * share, ranks)  # queries, output, keys, values
     layers = passes * len(stage.layers)
     return Traffic(round(2 * layers), round(layers * heads * model.head_size * channel_bytes * (ranks - 1) / ranks))
 
@@ -152,7 +161,10 @@ def _context_parallel(
 def _tensor_parallel(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, tokens: int, size: int, recomputed_blocks: int
 ) -> Traffic:
-    """A block has two all-reduces in each pass. A recomputation ends before its second one."""
+    """Return a microbatch's traffic between tensor parallel ranks.
+
+    A block has two all-reduces in each pass. A recomputation ends before its second one.
+    """
     ranks = local.tensor_parallel
     if ranks == 1:
         return Traffic()
@@ -168,7 +180,7 @@ def _tensor_parallel(
 def _update(
     model: ModelConfig, stage: StageSpec, optimizer: OptimizerConfig, local: LocalConfig, zero: int, exports: bool
 ) -> Traffic:
-    """Return what brings the sum into the common order, and the average from there to the ranks that update."""
+    """Return the traffic that puts the gradient into the common order, and brings the average to the updating ranks."""
     trained = trained_parameters(model, stage)
     inner = traits(optimizer)
     whole = 0
@@ -193,6 +205,7 @@ def _update(
 
 
 def _hash(model: ModelConfig, stage: StageSpec, local: LocalConfig, zero: int) -> Traffic:
+    """Return the traffic that puts the master weights together for the hash of a commit."""
     if zero == 0 and local.slices == 1:
         return Traffic()
     digests = Traffic(1)

@@ -45,7 +45,7 @@ def parse_schedule_table(text: str) -> ScheduleTable:
     made_for, _, points = text.partition("_")
     try:
         steps, factors = zip(*_POINT.iter_unpack(base64.urlsafe_b64decode(points)), strict=True)
-        if steps[0] == 0 and list(steps) == sorted(set(steps)) and all(0 <= one < float("inf") for one in factors):
+        if steps[0] == 0 and list(steps) == sorted(set(steps)) and all(0 <= value < float("inf") for value in factors):
             return ScheduleTable(made_for, steps, factors)
     except ValueError, struct.error:
         pass

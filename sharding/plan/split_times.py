@@ -1,4 +1,6 @@
-"""How long a participant's GPUs take for a stage with a given split. Does not import torch.
+"""Estimates how long a participant's GPUs take for a stage with a given split. Does not import torch.
+
+A *split* is a choice of data, tensor, expert and context parallel ranks; see `sharding.plan.splits`.
 
 A cluster job's driver and `tessera plan` compare splits by these times. The plan knows the GPUs' data sheets. The
 driver knows only their memory and whether NVLink connects them, and takes a typical GPU of either class: what decides
@@ -27,9 +29,9 @@ from sharding.plan.splits import Degrees
 from sharding.sections import Sections
 
 CALL_S = 40e-6
-"""An all-reduce of eight bytes between eight RTX 4090 (github.com/NVIDIA/nccl/issues/1530)."""
+"""The latency of a call: an all-reduce of eight bytes between eight RTX 4090 (github.com/NVIDIA/nccl/issues/1530)."""
 HOST_BYTES_PER_S = 22e9
-"""Between a GPU and its host: PCIe 4 with 16 lanes."""
+"""The bandwidth between a GPU and its host: PCIe 4 with 16 lanes."""
 BACKWARD_SHARE = 2 / 3
 """Gradients travel beside this part of a microbatch's kernels. ZeRO 3 also gathers weights beside the rest."""
 WORTH_ANOTHER_WAY = 1.02
@@ -65,11 +67,11 @@ class SplitTimes:
     """The seconds of the busiest rank."""
 
     kernels_s: float
-    """It computes a microbatch for this long."""
+    """The time to compute a microbatch."""
     bus_s: float
-    """It also waits this long for the others in each microbatch."""
+    """The additional wait for the other ranks in each microbatch."""
     step_bus_s: float
-    """It waits this long for them in each update."""
+    """The wait for the other ranks in each update."""
 
 
 def split_times(
@@ -87,7 +89,7 @@ def split_times(
 
     Args:
         run: the settings.
-        stage: that the participant computes.
+        stage: the participant's stage.
         work: its microbatches.
         room: the spare bytes of each GPU; see `room_on_card`. They decide what is recomputed and sent.
         bus: the bus bandwidth between the GPUs, in bytes/s.
@@ -118,6 +120,7 @@ def split_times(
     beside_s = seconds(traffic.data_microbatch)
     if local.zero_stage == 3 and local.offload != "none":  # both passes fetch the rank's weights from the host
         beside_s += 2 * 2 * trained_parameters(model, stage) / local.world_size / HOST_BYTES_PER_S
+    # Data parallel traffic overlaps with the kernels, so only its excess over them costs time.
     hidden_s = computing_s * (1.0 if local.zero_stage == 3 else BACKWARD_SHARE)
     return SplitTimes(computing_s, seconds(traffic.activations) + max(0.0, beside_s - hidden_s), seconds(traffic.step))
 
@@ -126,6 +129,7 @@ def typical_kernels_s(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, gpu: TypicalGpu, keeping: Keeping
 ) -> float:
     """Return the busiest rank's time for the kernels of a microbatch, from its FLOPs."""
+    # In units of a forward pass: forward, backward, and the recomputed share of the blocks.
     passes = 1 + backward_cost(model, stage, work.tokens) + (1 - keeping.blocks / max(1, len(stage.layers)))
     flops = passes * forward_flops(model, stage, work.tokens) * -(-work.sequences // local.row_ranks)
     gpu_s = flops / row_speedup(model, stage, local, work.tokens) / gpu.flops
@@ -140,7 +144,7 @@ def row_speedup(model: ModelConfig, stage: StageSpec, local: LocalConfig, tokens
     if ranks * local.expert_parallel == 1:
         return 1.0
     flops = forward_flops(model, stage, tokens)
-    imbalance = 1.0
+    imbalance = 1.0  # the busiest rank's work over an even share
     if model.generic:
         matrices = [matrix for layer in stage.layers for matrix in model.generic.kind(layer).matrices if matrix.experts]
         for matrix in matrices:
@@ -186,5 +190,5 @@ def launch_s(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> float:
 def handicap(degrees: Degrees) -> float:
     """Return the factor on a split's time by which simpler ones win when the estimates are close."""
     splits = (degrees.tensor_parallel, degrees.expert_parallel, degrees.context_parallel)
-    complications = (degrees.offload != "none") + (degrees.zero_stage == 3) + sum(ranks > 1 for ranks in splits)
+    complications = sum([degrees.offload != "none", degrees.zero_stage == 3, *(ranks > 1 for ranks in splits)])
     return WORTH_ANOTHER_WAY**complications

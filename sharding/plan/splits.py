@@ -20,7 +20,7 @@ from sharding.plan.tensor_split import check_tensor_parallel
 from sharding.plan.token_split import check_context_parallel
 
 _AddedRanks = Annotated[Ranks, Field(exclude_if=lambda ranks: ranks == 1)]
-"""Stored signatures cover degrees without such a field."""
+"""A field that is not serialised while it is 1, because stored signatures cover degrees without it."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Degrees:
 
     @staticmethod
     def of(local: LocalConfig) -> Degrees:
-        """Return those of a participant's settings."""
+        """Return the degrees in a participant's settings."""
         return Degrees(**{name: getattr(local, name) for name in DEGREES})
 
     @property

@@ -1,4 +1,7 @@
-"""The settings and the samples of each step, in a run that is steered while it trains. Pure functions. No torch.
+"""Derives the settings and the samples of each step, in a run whose settings change while it trains. No torch.
+
+To *steer* a run is to change one of the settings in `STEERABLE`, such as the learning rate or the *mix* (the data
+sources and their weights). A *skip* is a change that leaves out samples, for example after a spike of the loss.
 
 A run's config never changes. Its decisions carry a list of changes, and everybody derives a step's settings from both.
 So a replica that replays an old round, a resumed run and the reference all find the same.
@@ -121,10 +124,10 @@ class History:
     def from_text(cls, text: str) -> History:
         """Read what `to_text` has returned. Raises ValueError."""
         try:
-            found = json.loads(text) if text else {"values": {}, "mixes": []}
-            values = {key: value for key, value in found["values"].items() if key in (*STEERABLE, SCHEDULE_TABLE)}
-            mixes = [(int(sample), list(mix)) for sample, mix in found["mixes"]]
-            return cls(values, mixes, [(int(first), int(stop)) for first, stop in found.get("skips", ())])
+            stored = json.loads(text) if text else {"values": {}, "mixes": []}
+            values = {key: value for key, value in stored["values"].items() if key in (*STEERABLE, SCHEDULE_TABLE)}
+            mixes = [(int(sample), list(mix)) for sample, mix in stored["mixes"]]
+            return cls(values, mixes, [(int(first), int(stop)) for first, stop in stored.get("skips", ())])
         except (TypeError, KeyError, AttributeError, RecursionError) as error:
             raise ValueError(f"these are no changes of settings: {error!r}") from None
 
@@ -240,15 +243,18 @@ class Steering:
         return values
 
     def _span(self, step: int) -> _Span:
+        """Return the span that contains a step."""
         return next((span for span in reversed(self._spans) if span.step <= step), self._spans[0])
 
     def _counted(self, span: _Span, step: int) -> int:
+        """Return a step's first sample, by counting on from the start of a span."""
         train = span.settings.train
         updates = self.codec_steps.updates_before(step) - self.codec_steps.updates_before(span.step)
         return span.sample + updates * train.num_microbatches * train.microbatch_size
 
     @cached_property
     def _spans(self) -> list[_Span]:
+        """The run's steps, cut into spans at each change and at each skip that the run reaches."""
         settings = self.configured.with_values(self.history.values)
         spans = [_Span(self.first_step, self.first_sample, settings, self.history)]
         for change in self.changes:
@@ -276,6 +282,7 @@ class Steering:
         spans = []
         for first, stop in sorted(span.history.skips):
             batch = span.settings.train.num_microbatches * span.settings.train.microbatch_size
+            # Find the first step whose batch reaches the sample `first`.
             step = bisect_right(range(_NO_STEP), first - batch, span.step, key=partial(self._counted, span))
             if step > last_step:
                 break
@@ -291,7 +298,8 @@ def moved_to(changes: Iterable[Change], commit: int) -> tuple[Change, ...]:
     For changes that may have skips, use `Steering.rolled_back`.
     """
     return tuple(
-        replace(one, step=commit, moved=one.moved + one.step - commit) if one.step > commit else one for one in changes
+        replace(change, step=commit, moved=change.moved + change.step - commit) if change.step > commit else change
+        for change in changes
     )
 
 
@@ -304,7 +312,7 @@ def described(values: Mapping[str, Any]) -> str:
     """Return changed settings for people, with a mix as the shares of its sources."""
     shown = {key: value for key, value in values.items() if key != SCHEDULE_TABLE}
     if mix := values.get(MIX):
-        total = sum(one["weight"] for one in mix)
-        names = (one["source"].rstrip("/").rpartition("/")[2] for one in mix)
-        shown[MIX] = " + ".join(f"{one['weight'] / total:.0%} {name}" for one, name in zip(mix, names, strict=True))
+        total = sum(part["weight"] for part in mix)
+        names = (part["source"].rstrip("/").rpartition("/")[2] for part in mix)
+        shown[MIX] = " + ".join(f"{part['weight'] / total:.0%} {name}" for part, name in zip(mix, names, strict=True))
     return ", ".join(f"{key}={value}" for key, value in shown.items())

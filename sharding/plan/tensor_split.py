@@ -1,4 +1,8 @@
-"""Splits heads, columns and token ids over the ranks of tensor parallelism. Does not import torch."""
+"""Splits heads, columns and token ids over the ranks of tensor parallelism. Does not import torch.
+
+The engine and the estimates of memory need to know which slice each rank holds. `weights` are the ranks' relative
+sizes, which may be unequal. For layers of transformers, `sharding.sublayers` describes what can be split.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ def proportional_ranges(count: int, weights: Sequence[float]) -> tuple[range, ..
     ends = [0]
     for rank, reached in enumerate(accumulate(weights), start=1):
         after = len(weights) - rank
+        # Take the proportional end, but leave at least one element for this rank and for each later one.
         ends.append(min(max(round(count * reached / total), ends[-1] + 1), count - after))
     return tuple(range(start, end) for start, end in pairwise(ends))
 
@@ -47,12 +52,12 @@ def split_sublayers(model: ModelConfig, layer: int, ranks: int) -> list[Sublayer
     assert architecture is not None
     if ranks == 1 or not model.sublayers:
         return []
-    found = []
+    sublayers = []
     for sublayer in parse_sublayers(str(model.sublayers))[architecture.layers[layer]]:
         has_few_units = any(division.units < ranks for division in sublayer.divisions)
         needs_all = has_few_units or (model.has_dropout and not sublayer.takes_dropout)
-        found.append(replace(sublayer, by_matrix=True) if needs_all else sublayer)
-    return found
+        sublayers.append(replace(sublayer, by_matrix=True) if needs_all else sublayer)
+    return sublayers
 
 
 def held_ranges(
