@@ -38,15 +38,15 @@ def _reported_bytes(folder: Path) -> int:
 def room_for_weights(
     model: ModelConfig, *, downloads: bool, free_bytes: Callable[[Path], int] = _reported_bytes
 ) -> int:
-    """Return the free bytes for downloads and quantised weights, with those of the model's earlier downloads.
+    """Return the disk space for downloads and quantised weights: free bytes, plus what is downloaded already.
 
-    `free_bytes` returns those of the disk that has a folder, and raises OSError if there is no such folder.
+    `free_bytes` returns the free bytes of a folder's disk, and raises OSError if there is no such folder.
     """
 
     def room(folder: Path) -> int:
-        for one in (folder.absolute(), *folder.absolute().parents):  # the folder need not exist yet
+        for ancestor in (folder.absolute(), *folder.absolute().parents):  # the folder need not exist yet
             with contextlib.suppress(OSError):
-                return free_bytes(one)
+                return free_bytes(ancestor)
         return 0
 
     if not downloads:

@@ -1,4 +1,9 @@
-"""An adapter of peft that a run continues; see `model.adapter`. Does not import torch."""
+"""Reads a LoRA adapter that peft has saved, so that a run can continue to train it (`model.adapter`).
+
+`Adapter.settings` gives the rank and the targets for the run's config, and refuses the variants of LoRA that Tessera
+does not compute. `Adapter.value` gives the first value of each parameter. The *base* is the model that the adapter
+belongs to. The file does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +43,15 @@ _UNSUPPORTED = (
     "alora_invocation_tokens",
 )
 _SAFE_STARTS = (True, False, None, "gaussian", "eva", "orthogonal")
-"""These leave the base model as it is. Others, such as PiSSA, change its weights, and peft keeps adding such ones."""
+"""The values of `init_lora_weights` that leave the base model unchanged. Others, such as PiSSA, change its weights,
+and peft keeps adding such values."""
 _VARIANT = re.compile(r"use_\w+|\w+_config")
 _NO_VARIANTS = ("use_rslora", *(f"{name}_config" for name in ("eva", "loftq", "corda", "astra", "lora_ga", "runtime")))
-"""The settings of a start stay in the file after peft has converted the adapter into a plain one."""
+"""Keys that match `_VARIANT` but are supported. An initialisation's settings stay in the file after peft has converted
+the adapter into a plain one."""
 _IN_LAYER = re.compile(r"base_model\.model\.((?:[^.\d][^.]*\.)+)(\d+\..+)")
 _WRAPPERS = frozenset(("model", "language_model", "text_model"))
-"""Each class that can load a model, and each version of transformers, has its own of these around the layers."""
+"""Modules that may enclose the layers. They differ by the class that loads a model, and by transformers' version."""
 _TOWER = re.compile(r"vision|visual|audio|multi_?modal")
 
 
@@ -99,7 +106,7 @@ class Adapter:
         return str(name), str(self._config.get("revision") or "")
 
     def settings(self) -> dict[str, Any]:
-        """Return the values of `ModelConfig` that it decides."""
+        """Return the values of `ModelConfig` that the adapter determines."""
         config = self._config
         rank = config.get("r")
         alpha = config.get("lora_alpha", 8)
@@ -108,13 +115,14 @@ class Adapter:
         ):
             raise self._unusable(f"is of the type {config.get('peft_type')!s:.40} with r={rank!s:.20}")
         patterns = config.get("alpha_pattern") or {}
-        odd = [name for name in _UNSUPPORTED if config.get(name)]
-        odd += ["alpha_pattern"] * bool(patterns and not (self._head and patterns == config["rank_pattern"]))
-        odd += [name for name in config if config[name] and _VARIANT.fullmatch(name) and name not in _NO_VARIANTS]
+        refused = [name for name in _UNSUPPORTED if config.get(name)]
+        if patterns and not (self._head and patterns == config["rank_pattern"]):  # allowed only for the rows of tokens
+            refused.append("alpha_pattern")
+        refused += [name for name in config if config[name] and _VARIANT.fullmatch(name) and name not in _NO_VARIANTS]
         if (start := config.get("init_lora_weights")) not in _SAFE_STARTS:
-            odd.insert(0, f"init_lora_weights={start!s:.40}, which may have changed the weights of its base model")
-        if odd:
-            raise self._unusable(f"uses {odd[0]}")
+            refused.insert(0, f"init_lora_weights={start!s:.40}, which may have changed the weights of its base model")
+        if refused:
+            raise self._unusable(f"uses {refused[0]}")
         matrices = [name for name in self._of_layers() if name.endswith(".lora_A.weight")]
         if outside := [name for name in matrices if not _IN_LAYER.fullmatch(name)]:
             raise self._unusable(f"adapts {outside[0].split('.')[-3]:.80}, and only the model's layers can have LoRA")
@@ -131,9 +139,9 @@ class Adapter:
         }
 
     def check_fits(self, model: ModelConfig) -> None:
-        """Check that the model has a place for each of its tensors."""
+        """Check that the model has a place for each of the adapter's tensors."""
         shapes = parameter_shapes(model, whole_stage(model))
-        known = {stored_place(model, name, one).name: one for name, one in shapes.items() if is_adapter(name)}
+        known = {stored_place(model, name, shape).name: shape for name, shape in shapes.items() if is_adapter(name)}
         for name in self._of_layers():
             tensor = self._tensors[name]
             place = _as_exported(model, name)
@@ -146,7 +154,7 @@ class Adapter:
         """Return one of our parameters, or None if the adapter does not have it, as for a layer that it leaves out."""
         if name not in TOKEN_ROWS:
             if self._places is None:
-                self._places = {_as_exported(model, one): one for one in self._tensors}
+                self._places = {_as_exported(model, in_file): in_file for in_file in self._tensors}
             stored = self._places.get(stored_place(model, name, shape).name)
             return None if stored is None else self._read(stored)
         rows = np.zeros(shape, np.float32)
@@ -154,24 +162,28 @@ class Adapter:
             changes = (
                 self._read(f"{self._embedding}B").T if name == TOKEN_ROWS[0] else self._read(f"{self._head}A.weight")
             )
-            rows[[model.trained_tokens.index(one) for one in tokens]] = changes
+            rows[[model.trained_tokens.index(token) for token in tokens]] = changes
         return rows
 
     def _of_layers(self) -> list[str]:
-        """Return the names of its tensors, without the rows of tokens and what has stayed zero beside the text."""
+        """Return the names of the tensors that adapt layers.
+
+        Leave out the rows of tokens, and the adapters of a vision or audio tower whose B matrix is still zero.
+        """
         rows = (self._embedding, self._head) if self._head else ()
         second = (name for name in self._tensors if name.endswith(".lora_B.weight") and _TOWER.search(name))
         unused = tuple(name.removesuffix("B.weight") for name in second if not self._read(name).any())
         return [name for name in self._tensors if not name.startswith(rows + unused)]
 
     def _tokens(self) -> list[int]:
+        """Return the ids of the tokens with trained rows. The embedding's A matrix selects them with one-hot rows."""
         if not self._head:
             return []
         chosen = self._read(f"{self._embedding}A")
         is_selection = np.isin(chosen, (0, 1)).all() and (chosen.sum(1) == 1).all()
         if not (is_selection and np.array_equal(chosen.T, self._read(f"{self._head}B.weight"))):
             raise self._unusable("adapts the whole embedding")
-        return [int(one) for one in chosen.argmax(1)]
+        return [int(token) for token in chosen.argmax(1)]
 
     def _read(self, name: str) -> Floats:
         if name not in self._tensors:
@@ -188,8 +200,8 @@ class Adapter:
 def _as_exported(model: ModelConfig, name: str) -> str:
     """Return the name that a tensor of the text's layers has in our exports, whichever class has loaded the model."""
     path = (model.generic.layers_path if model.generic else "model.layers").split(".")
-    if (found := _IN_LAYER.fullmatch(name)) is None:
+    if (parts := _IN_LAYER.fullmatch(name)) is None:
         return name
-    *around, listed, _ = found[1].split(".")
+    *around, listed, _ = parts[1].split(".")
     is_text = listed == path[-1] and _WRAPPERS.union(path).issuperset(around)
-    return ".".join(("base_model.model", *path, found[2])) if is_text else name
+    return ".".join(("base_model.model", *path, parts[2])) if is_text else name

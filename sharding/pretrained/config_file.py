@@ -15,8 +15,8 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
     """Return the content of a config.json. It has the keys of transformers 4, which 5 and other programs read, too.
 
     Args:
-        model: with `max_positions`.
-        dtype: torch's name of the weights' type.
+        model: the settings, in which `max_positions` must be set.
+        dtype: torch's name of the weights' dtype.
         original: config.json of the pretrained model; may be empty. Only it says which of Qwen's layers have a window.
     """
     if model.generic:
@@ -49,7 +49,10 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
 
 
 def exported_family(model: ModelConfig) -> Literal["llama", "mistral", "qwen2", "qwen3"]:
-    """transformers refuses a Llama whose heads do not divide its width. A Mistral without a window is the same."""
+    """Return the family under which a model is exported.
+
+    transformers refuses a Llama whose heads do not divide its width. A Mistral without a window computes the same.
+    """
     return "mistral" if model.family == "llama" and model.hidden_size % model.num_heads else model.family
 
 
@@ -60,7 +63,8 @@ def _described_config(model: ModelConfig, architecture: Architecture, dtype: str
     if config.get(BALANCE_SWITCH):  # `generate` would compute the loss, too
         del config[BALANCE_SWITCH]
     of_text = changed | {"vocab_size": model.vocab_size}
-    if 0 < ((config.get("text_config") or config).get("max_position_embeddings") or 0) < model.max_positions:
+    stated_positions = (config.get("text_config") or config).get("max_position_embeddings") or 0
+    if 0 < stated_positions < model.max_positions:
         of_text["max_position_embeddings"] = model.max_positions
     return config | ({"text_config": config["text_config"] | of_text} if config.get("text_config") else of_text)
 

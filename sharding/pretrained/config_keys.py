@@ -1,4 +1,4 @@
-"""Says which key of a config.json a user has meant. Does not import torch."""
+"""Finds misspelt keys in a config.json, and suggests the key that the user has meant. Does not import torch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SYNONYMS = (
     "rms_norm_eps norm_eps layer_norm_eps layer_norm_epsilon",
     "hidden_act hidden_activation activation_function",
 )
-"""Each has the names that different families give one setting."""
+"""Each entry has the names that different families give one setting."""
 OF_THE_DECODER = (
     *SIZES.values(),
     *FIXED,
@@ -38,7 +38,7 @@ class IgnoredValue(NamedTuple):
     """A value of a config.json that has no effect."""
 
     key: str
-    """With dots between its sections."""
+    """The full key, with dots between its sections."""
     value: Any
     reason: str
     meant: str = ""

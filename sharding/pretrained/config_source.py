@@ -23,7 +23,8 @@ class ConfigSource:
     @property
     def names_vocabulary(self) -> bool:
         """Whether the file says how many token ids the model has."""
-        return any(isinstance(one, dict) and "vocab_size" in one for one in (self.content, *self.content.values()))
+        sections = (self.content, *self.content.values())
+        return any(isinstance(section, dict) and "vocab_size" in section for section in sections)
 
 
 def is_config_path(source: str) -> bool:

@@ -108,7 +108,7 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _block_settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return them for the export of a custom block. Its files are never run: the block is looked up by its name."""
+    """Return the settings of an exported custom block. Its files are never run: the block is looked up by its name."""
     match config:
         case {
             "block_model": {"block": str(block), "block_options": dict(options), "family": str(family)},
@@ -131,10 +131,10 @@ def _check_is_plain(config: Mapping[str, Any], family: str) -> None:
 
 def _rotary(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of the rotary positions: transformers 5 writes them in one place, 4 in two."""
-    given = config.get("rope_scaling") or config.get("rope_parameters") or {}
-    if not isinstance(given, dict):
+    scaling = config.get("rope_scaling") or config.get("rope_parameters") or {}
+    if not isinstance(scaling, dict):
         raise ValueError("its rope_scaling is no mapping")
-    return {"rope_theta": config.get("rope_theta"), **given}
+    return {"rope_theta": config.get("rope_theta"), **scaling}
 
 
 def _rotary_settings(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -177,7 +177,7 @@ def _number(config: Mapping[str, Any], name: str, default: float | None = None) 
 
 
 def _whole(config: Mapping[str, Any], name: str, default: int | None = None) -> int:
-    """Do what `_number` does, for an integer."""
+    """Return the positive integer under `name`, or `default` if it is missing. Raises ValueError."""
     if (value := _number(config, name, default)) != int(value):
         raise ValueError(f"its {CONFIG} has no whole number for {name}")
     return int(value)

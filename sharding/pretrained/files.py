@@ -1,4 +1,8 @@
-"""Which files hold a pretrained model's weights, and the hashes by which a run pins them. Does not import torch."""
+"""Which files hold a pretrained model's weights, and the hashes by which a run pins them. Does not import torch.
+
+The *pin* (`model.pretrained_hash`) is the list of the files' hashes from the start of the run. Each machine compares
+its files with it, so that all stages load the same model. The Hub *states* a file's hash without a download.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ INDEX = "model.safetensors.index.json"
 DIGITS = 32
 """The hex digits of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
 NOTED_FROM = 1 << 26
-"""The hashes of files with this many bytes are noted."""
+"""The hashes of files with at least this many bytes are cached on disk."""
 SEPARATOR = "-"
 
 
@@ -95,9 +99,9 @@ class WeightFiles:
         commit = self.revision if COMMIT.fullmatch(self.revision) else commit_of(self.source, self.revision)
         return HubFile(self.source, commit, name)
 
-    def _compare(self, name: str, found: str, pin: str) -> None:
+    def _compare(self, name: str, actual: str, pin: str) -> None:
         hashes = pin.split(SEPARATOR)
-        if len(hashes) != len(self.names) or hashes[self.names.index(name)] != found:
+        if len(hashes) != len(self.names) or hashes[self.names.index(name)] != actual:
             raise PretrainedError(
                 f"{name} of the model {self.source} is not the file that the run has started from: its hash differs "
                 "from model.pretrained_hash. Use the same model on every machine, or fetch the file again."
@@ -130,7 +134,7 @@ def commit_of(source: str, revision: str) -> str:
 def file_hash(path: Path) -> str:
     """Return the beginning of a file's SHA-256, the hash that the Hub has. Raises PretrainedError.
 
-    That takes minutes for a large model. So it is noted under the file's BLAKE3, which is many times as fast.
+    SHA-256 takes minutes for a large model. So the result is cached under the file's BLAKE3, which is much faster.
     """
     try:
         with path.open("rb") as file:

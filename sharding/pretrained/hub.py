@@ -1,4 +1,9 @@
-"""The files of a model, from a folder or from the Hugging Face Hub. Does not import torch."""
+"""Gets the files of a model from a local folder or from the Hugging Face Hub. Does not import torch.
+
+A *source* is such a folder, or a name on the Hub. `model_file` is the entry point. It tells a file that the model lacks
+from one that cannot be reached, and uses the cache when the network is down. `explained` turns the many errors of the
+Hub's client into one sentence with advice.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +40,13 @@ class PretrainedError(ValueError):
 
 def hub_name_in(source: str) -> str:
     """Return the name of the model whose page on the Hub a URL is, or an empty text. Raises PretrainedError."""
-    if (found := _HUB_PAGE.fullmatch(source)) is None:
+    if (page := _HUB_PAGE.fullmatch(source)) is None:
         return ""
-    if found["rest"].strip("/") not in ("", "tree/main"):
+    if page["rest"].strip("/") not in ("", "tree/main"):
         raise PretrainedError(
-            f"{source} is a page of the Hub. Name the model, {found['name']}, or a folder with its files."
+            f"{source} is a page of the Hub. Name the model, {page['name']}, or a folder with its files."
         )
-    return found["name"]
+    return page["name"]
 
 
 def is_folder(source: str) -> bool:
@@ -62,7 +67,7 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
     Args:
         source: a folder, or a name on the Hub.
         revision: branch, tag or commit on the Hub; empty for `main`. A folder has none.
-        name: of the file.
+        name: the file's name.
         required: if False, a file that is not in the cache counts as missing under HF_HUB_OFFLINE, and without a
             network if the model's weights were downloaded. Otherwise it is missing only if the Hub has said so.
 
@@ -88,7 +93,7 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
             # A client that cannot be built is like a network that is down: the cache may still have the file.
             return Path(download(local_files_only=True) if client_fault() else retried(download))
         except errors.LocalEntryNotFoundError as error:
-            is_cached = any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
+            is_cached = any(cached_file(source, revision, known) for known in (CONFIG, "tokenizer.json"))
             answer = error.__cause__  # a mirror's 404 lacks the code by which the Hub tells files from models
             if is_cached and isinstance(answer, errors.HfHubHTTPError) and answer.response.status_code == 404:
                 _mark_missing(source, revision, name)
@@ -114,8 +119,9 @@ def _mark_missing(source: str, revision: str, name: str) -> None:
 
 
 def _snapshot(source: str, revision: str) -> Path | None:
-    files = (cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
-    return next((one.parent for one in files if one is not None), None)
+    """Return the cache's folder for a revision, or None if neither its config nor its tokenizer is cached."""
+    files = (cached_file(source, revision, name) for name in (CONFIG, "tokenizer.json"))
+    return next((path.parent for path in files if path is not None), None)
 
 
 def folder_names(source: str, revision: str, folder: str) -> list[str]:
@@ -128,7 +134,7 @@ def folder_names(source: str, revision: str, folder: str) -> list[str]:
     url = f"{constants.ENDPOINT}/api/models/{source}/tree/{quote(revision or 'main', safe='')}/{folder}"
     try:  # `list_repo_tree` would repeat the request for a minute
         answer = get_session().get(url, headers=build_hf_headers(), timeout=LISTING_S)
-        return [one["path"].rpartition("/")[2] for one in answer.raise_for_status().json()]
+        return [entry["path"].rpartition("/")[2] for entry in answer.raise_for_status().json()]
     except Exception:  # the client passes on the errors of several libraries, without a common one
         return cached
 
@@ -137,8 +143,8 @@ def cached_file(source: str, revision: str, name: str) -> Path | None:
     """Return a file of a model on the Hub if this machine has it already."""
     from huggingface_hub import try_to_load_from_cache
 
-    found = try_to_load_from_cache(source, name, revision=revision or None)
-    return Path(found) if isinstance(found, str) else None
+    cached = try_to_load_from_cache(source, name, revision=revision or None)
+    return Path(cached) if isinstance(cached, str) else None
 
 
 def needs_download(source: str, revision: str, name: str) -> bool:
@@ -169,12 +175,12 @@ def read_json(path: Path, source: str) -> dict[str, Any]:
     try:
         if path.stat().st_size > MAX_JSON_BYTES:
             raise ValueError(f"it is larger than {MAX_JSON_BYTES >> 20} MiB")
-        found = json.loads(path.read_bytes())
-        if not isinstance(found, dict):
+        content = json.loads(path.read_bytes())
+        if not isinstance(content, dict):
             raise ValueError("it is no JSON object")
     except (OSError, ValueError, RecursionError) as error:
         raise PretrainedError(f"{path.name} of the model {source} cannot be read: {error}.") from None
-    return found
+    return content
 
 
 @contextmanager
@@ -189,6 +195,7 @@ def explained(source: str, revision: str) -> Iterator[None]:
 
 
 def _sentence(error: Exception, source: str, revision: str) -> str:
+    """Return the message for an error of the Hub's client: what went wrong, and what the user can do."""
     from huggingface_hub import constants, errors
 
     login = "log in with `hf auth login` or set HF_TOKEN"

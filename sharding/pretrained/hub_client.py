@@ -1,4 +1,7 @@
-"""Fits the Hub's HTTP client to this machine's variables, or says why it cannot work. No text has a password."""
+"""Checks the environment variables that the Hub's HTTP client reads: proxies, certificates and timeouts.
+
+`hub.py` uses the checks to say why a download cannot work. No message contains a proxy's password.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ _LONGEST_TIMEOUT_S = 24 * 3600
 
 
 def limit_timeouts() -> None:
-    """Call this before a request. People set the Hub's timeouts to years, and its client fails above 24 days."""
+    """Cap the Hub's timeouts. Call this before a request: people set years, and the client fails above 24 days."""
     from huggingface_hub import constants
 
     constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
@@ -61,7 +64,7 @@ def proxy_variables() -> list[str]:
 
 
 def _scheme_of(url: str) -> str:
-    """Return an empty text if a URL is not that of a server."""
+    """Return the scheme of a proxy's URL, or an empty text if the URL is not that of a server."""
     try:
         parts = urlsplit(url if "://" in url else f"http://{url}")
         has_server = bool(parts.hostname) and parts.port != 0

@@ -1,4 +1,8 @@
-"""Chooses what computes a model. Imports torch only for a model that the built-in decoder does not have."""
+"""Derives a model's settings, and chooses between the built-in decoder and transformers' own layers.
+
+The built-in decoder is preferred (`families.py`). Any other model is inspected by an extension, which returns a
+description of its layers (`Architecture`). Only that case imports torch.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,7 @@ def splits_tokens_setting(architecture: Architecture) -> bool:
 
 
 def _tensor_names(source: str, revision: str) -> Collection[str]:
-    """Return none for a folder that has only a config, which is enough for a plan."""
+    """Return the names of a model's tensors; none for a folder with only a config, which is enough for a plan."""
     files = WeightFiles.of(source, revision)
     if files.index:
         return files.index

@@ -1,4 +1,8 @@
-"""Finds the tensors of a pretrained model, and downloads those that are asked for. Does not import torch."""
+"""Finds the tensors of a pretrained model, and downloads those that are asked for. Does not import torch.
+
+A participant needs only its own stage. So it reads the headers of the safetensors files, and fetches just the byte
+ranges of its tensors (`ranges.py`).
+"""
 
 from __future__ import annotations
 
@@ -97,6 +101,7 @@ class ModelTensors:
         return self._headers[file].get(name)
 
     def _open(self, file: str) -> Path:
+        """Return the path of a file whose header can be read: a verified whole file, or a partial download."""
         model = self._model
         is_remote = needs_download(model.pretrained, model.revision, file)
         if not (is_remote and self._files.states_hash(file, model.pretrained_hash)):
@@ -108,5 +113,5 @@ class ModelTensors:
 
 
 def _spans(tensors: Sequence[StoredTensor]) -> list[Span]:
-    """A tensor of a type that cannot be read is refused later, so it is not fetched."""
-    return [(one.offset, one.offset + one.nbytes) for one in tensors if one.dtype in ITEM_TYPES]
+    """Return the tensors' byte ranges. Skip tensors with an unreadable dtype, which are refused later."""
+    return [(tensor.offset, tensor.offset + tensor.nbytes) for tensor in tensors if tensor.dtype in ITEM_TYPES]

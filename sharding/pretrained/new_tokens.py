@@ -1,4 +1,8 @@
-"""Tokens that a pretrained model has never learned: those without a row, and those whose row was never trained."""
+"""Handles tokens that a pretrained model has never learned.
+
+`untrained_rows` detects tokens whose row in the embedding or the head was never trained. `with_added_rows` appends rows
+for tokens that have none.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +35,9 @@ def untrained_rows(table: TensorSource, tokens: Collection[int], special: Collec
     count = table.shape[0]
     ends = range(min(ENDS, count)), range(max(min(ENDS, count), count - ENDS), count)
     rows = {token: row for end in ends if end for token, row in zip(end, table.floats(end), strict=True)}
-    others = sorted(one for one in special if one < count and one not in rows)[:ENDS]
-    rows |= {one: table.floats(range(one, one + 1))[0] for one in {*tokens, *others} - rows.keys() if one < count}
+    others = sorted(token for token in special if token < count and token not in rows)[:ENDS]
+    unread = {*tokens, *others} - rows.keys()
+    rows |= {token: table.floats(range(token, token + 1))[0] for token in unread if token < count}
     values = np.array(list(rows.values()), np.float64)
     lengths = np.linalg.norm(values, axis=1)
     units = values / np.maximum(lengths, 1e-30)[:, None]
@@ -60,7 +65,7 @@ class ExtendedTable(TensorSource):
             total += self.stored.floats(rows).cumsum(0, np.float64)[-1]  # one order of sums on every machine
         mean = np.atleast_1d(total / self.stored.shape[0]).astype(np.float32)
         if self.dtype == "BF16":
-            return ((mean.view(np.uint32) + 0x8000) >> 16).astype(PLAIN["BF16"])
+            return ((mean.view(np.uint32) + 0x8000) >> 16).astype(PLAIN["BF16"])  # the upper 16 bits, rounded
         return mean.astype(PLAIN[self.dtype])
 
     def items(self, first: int, stop: int) -> Items:

@@ -25,7 +25,7 @@ def names_of(model: ModelConfig | None, name: str) -> tuple[str, ...]:
         return (name,)
     if name in TOKEN_ROWS:
         table = name.replace("token_rows", "weight")
-        return (*(f"{one.removesuffix('weight')}token_rows" for one in names_of(model, table)[:-1]), name)
+        return (*(f"{alias.removesuffix('weight')}token_rows" for alias in names_of(model, table)[:-1]), name)
     if model.generic is None and not name.startswith("layers."):
         module, _, kind = name.partition(".")
         return (f"{ENDS[module]}.{kind}", name)

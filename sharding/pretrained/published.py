@@ -1,4 +1,4 @@
-"""Models that are published quantised. Their matrices are put together from several tensors.
+"""Reads models that are published quantised, by putting each matrix together from its codes and scales.
 
 bitsandbytes' 4 bits are read here, and the other formats in `scaled_matrices.py`. Does not import torch.
 """
@@ -20,7 +20,7 @@ from sharding.pretrained.value_types import BLOCK, QUANTIZED, Floats, Items
 
 STATES = {"NF4": ".quant_state.bitsandbytes__nf4", "FP4": ".quant_state.bitsandbytes__fp4"}
 COMPANIONS = (*STATES.values(), ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
-"""These endings of its name give the other tensors that belong to a matrix in 4 bits."""
+"""The suffixes that, added to a 4-bit matrix's name, give the other tensors that belong to it."""
 NO_BITSANDBYTES = "model.frozen=nf4 needs bitsandbytes on this machine: run `pip install bitsandbytes`."
 MAX_STATE_BYTES = 4096
 OLDEST_4_BIT_CARD = (6, 0)
@@ -104,24 +104,26 @@ def published_tensor(find: Find, name: str) -> TensorSource | None:
 
 
 def _matrix(dtype: str, codes: StoredTensor, state: StoredTensor, find_part: Find) -> PublishedMatrix:
-    def part(name: str, part_type: str, length: int) -> StoredTensor:
-        if (found := find_part(name)) is None or (found.dtype, found.shape) != (part_type, (length,)):
-            raise ValueError(f"it has no {name} with {length} values of type {part_type}")
-        return found
+    """Build a 4-bit matrix from its codes, its scales and bitsandbytes' JSON `state`. Raises if they do not fit."""
 
-    said = json.loads(state.items(0, min(state.nbytes, MAX_STATE_BYTES)).tobytes())
-    shape = tuple(map(int, said["shape"]))
-    block = int(said["blocksize"])
+    def part(name: str, part_type: str, length: int) -> StoredTensor:
+        if (tensor := find_part(name)) is None or (tensor.dtype, tensor.shape) != (part_type, (length,)):
+            raise ValueError(f"it has no {name} with {length} values of type {part_type}")
+        return tensor
+
+    header = json.loads(state.items(0, min(state.nbytes, MAX_STATE_BYTES)).tobytes())
+    shape = tuple(map(int, header["shape"]))
+    block = int(header["blocksize"])
     if block % BLOCK:
         raise ValueError(f"its blocks have {block} values, which is no multiple of {BLOCK}")
     if codes.nbytes != -(-math.prod(shape) // 2):
         raise ValueError(f"its codes do not fit the shape {shape}")
     count = -(-math.prod(shape) // block)
     nested = None
-    if group := int(said.get("nested_blocksize", 0)):
+    if group := int(header.get("nested_blocksize", 0)):
         tables = part("nested_quant_map", "F32", 256), part("nested_absmax", "F32", -(-count // group))
-        levels, scales = (one.items(0, one.shape[0]) for one in tables)
-        nested = NestedScales(levels, scales, group, float(said["nested_offset"]))
+        levels, scales = (table.items(0, table.shape[0]) for table in tables)
+        nested = NestedScales(levels, scales, group, float(header["nested_offset"]))
     as_bytes = StoredTensor("U8", (codes.nbytes,), codes.path, codes.offset)  # FSDP saves them under a type of floats
     return PublishedMatrix(
         dtype, shape, as_bytes, part("absmax", "U8" if nested else "F32", count), block // BLOCK, nested

@@ -20,9 +20,9 @@ from sharding.pretrained.stored import StoredTensor, TensorSource
 
 UNUSED_DAYS = 30
 LOCK_TIMEOUT_S = 900.0
-"""Another process that quantises the same matrix is awaited for so long."""
+"""How long to wait for another process that quantises the same matrix."""
 SETTLED_S = 2.0
-"""Some file systems round times so much that a file which is younger could change again unnoticed."""
+"""The age from which a file's hash is cached. With coarse timestamps, a younger file could change again unnoticed."""
 
 
 def cache_folder() -> Path:
@@ -76,6 +76,7 @@ def noted_hash(note: str | None, compute: Callable[[], bytes]) -> str:
         return compute()[:16].hex()
     path = cache_folder() / f"{note}.note"
     with contextlib.suppress(OSError):
+        # A note has 16 bytes of hash, and a checksum of 4 bytes.
         if len(known := path.read_bytes()) == 20 and blake3(known[:16]).digest(4) == known[16:]:
             return known[:16].hex()
     digest = compute()[:16]
@@ -86,7 +87,7 @@ def noted_hash(note: str | None, compute: Callable[[], bytes]) -> str:
 
 
 def _original_name(original: TensorSource) -> str:
-    """Return a hash of the original. A note saves reading it again for as long as its file does not change."""
+    """Return a hash of the original. It is cached for as long as the original's file does not change."""
     note = None
     if isinstance(original, StoredTensor) and (status := original.path.stat()).st_ctime < time.time() - SETTLED_S:
         place = repr((original, status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
@@ -95,6 +96,7 @@ def _original_name(original: TensorSource) -> str:
 
 
 def _is_whole(entry: StoredTensor) -> bool:
+    """Whether a cache entry exists, and its blocks have the hash that follows them."""
     try:
         with entry.path.open("rb") as file:
             file.seek(entry.nbytes)

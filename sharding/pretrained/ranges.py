@@ -37,7 +37,7 @@ MAX_PIECE = 1 << 26
 
 READ_BYTES = 1 << 20
 LOCK_TIMEOUT_S = 6 * 3600.0
-"""Another process of this machine that downloads from the same file is awaited for so long."""
+"""How long to wait for another process of this machine that downloads from the same file."""
 SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
@@ -93,10 +93,10 @@ class HubFile:
             self._stated = self._noted()
         if self._stated is None:
             limit_timeouts()
-            found = retried(partial(get_hf_file_metadata, self._url, timeout=constants.HF_HUB_ETAG_TIMEOUT))
-            if found.size is None:
+            metadata = retried(partial(get_hf_file_metadata, self._url, timeout=constants.HF_HUB_ETAG_TIMEOUT))
+            if metadata.size is None:
                 raise PretrainedError(f"The Hub does not state the size of {self._title}.")
-            self._stated = Stated(found.size, re.sub(r"[^0-9a-zA-Z]", "", found.etag or ""))
+            self._stated = Stated(metadata.size, re.sub(r"[^0-9a-zA-Z]", "", metadata.etag or ""))
         return self._stated
 
     def missing(self, spans: Iterable[Span]) -> list[Span]:
@@ -141,7 +141,7 @@ class HubFile:
             if SHA256.fullmatch(etag) and hashlib.file_digest(file, "sha256").hexdigest() != etag:
                 self._begin()
                 raise PretrainedError(f"{self._title} has arrived damaged: its hash differs. Start again to fetch it.")
-            # It keeps its first name, since other processes may be reading it. Without links, that is its only name.
+            # Link instead of moving, since other processes may be reading the file. If links fail, it stays here only.
             blob = self._repository / "blobs" / etag
             for folder in (blob.parent, self._cached.parent):
                 folder.mkdir(parents=True, exist_ok=True)
@@ -160,10 +160,12 @@ class HubFile:
         return self._journal.read_text("ascii", "replace").split("\n") if is_begun else [""]
 
     def _noted(self) -> Stated | None:
+        """Return the size and hash in the journal's first line; None without a journal that fits the file's size."""
         first = re.fullmatch(r"size (\d+), etag (\w*)\.", self._lines()[0])
         return Stated(int(first[1]), first[2]) if first and int(first[1]) == self.path.stat().st_size else None
 
     def _begin(self) -> None:
+        """Start from nothing, with a new journal and an empty sparse file."""
         stated = self.stated
         self._checked.clear()
         self._journal.write_text(f"size {stated.size}, etag {stated.etag}.")
@@ -180,6 +182,7 @@ class HubFile:
         return digest.hexdigest()
 
     def _request(self, start: int, stop: int, advance: Advance) -> None:
+        """Download one range with a single HTTP request."""
         from huggingface_hub import constants, utils
 
         limit_timeouts()

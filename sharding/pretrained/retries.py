@@ -1,4 +1,4 @@
-"""Repeats requests that the Hub has not answered for a passing reason, such as its rate limit."""
+"""Retries requests to the Hugging Face Hub after transient errors, such as its rate limit."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from tenacity import RetryCallState, Retrying, wait_exponential
 
 RATE_LIMITED = 429
 PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30.0)
-"""For this long a request is repeated after each status. A rate limit may last for five minutes."""
+"""HTTP status -> for how long a request is retried. A rate limit may last for five minutes."""
 BROKEN_PATIENCE_S = 30.0
 REFUSED_PATIENCE_S = 60.0
-"""The Hub's download servers sometimes answer a valid request with the status 403."""
+"""How long to retry after a download server's 403, which those servers sometimes give for a valid request."""
 _BACKOFF = wait_exponential(multiplier=0.5, max=30.0)
 log = logging.getLogger(__name__)
 
 
 def response_of(error: BaseException) -> Any:
     """Return the HTTP response that has caused an error of the Hub's client; None if there was no answer."""
-    responses = (getattr(one, "response", None) for one in (error, error.__cause__))
-    return next((one for one in responses if one is not None), None)
+    responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
+    return next((response for response in responses if response is not None), None)
 
 
 def refusing_server(response: Any) -> str:
@@ -43,7 +43,7 @@ def retried[Result](request: Callable[[], Result], *, reconnects: bool = False) 
 
 def is_broken_connection(error: BaseException) -> bool:
     """Whether a connection has failed or ended early. The class comes from the HTTP library of the Hub's client."""
-    return isinstance(error, EOFError) or any(one.__name__ == "TransportError" for one in type(error).__mro__)
+    return isinstance(error, EOFError) or any(base.__name__ == "TransportError" for base in type(error).__mro__)
 
 
 def _error_of(state: RetryCallState) -> BaseException:

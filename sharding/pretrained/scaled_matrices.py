@@ -52,7 +52,7 @@ class Grid:
     columns: int
 
     def cells(self, values: Indices) -> tuple[Indices, Indices]:
-        """Return the row and the column of the scale of each value. The rows of all experts are counted through."""
+        """Return the row and the column of the scale of each value. Rows are numbered across all experts."""
         row, column = np.divmod(values, self.inputs)
         expert, row = np.divmod(row, self.outputs)
         return expert * -(-self.outputs // self.rows) + row // self.rows, column // self.columns
@@ -75,7 +75,7 @@ class ScaledMatrix(TensorSource):
     zeros: StoredTensor | None
     grid: Grid
     is_packed: bool
-    """compressed-tensors packs integers without a sign, by adding half their range."""
+    """Whether compressed-tensors has packed the integers, which makes them unsigned by adding half their range."""
 
     @property
     def _bits(self) -> int:
@@ -98,6 +98,7 @@ class ScaledMatrix(TensorSource):
         return blocks
 
     def _widened(self, first: int, stop: int) -> Floats:
+        """Return a range of the values, dequantised to fp32."""
         each = 8 // self._bits
         levels = BYTE_VALUES[self.kind][self._bytes(first // each, -(-stop // each))].ravel()
         levels = levels[first % each :][: stop - first]
@@ -108,6 +109,7 @@ class ScaledMatrix(TensorSource):
         return widened
 
     def _bytes(self, first: int, stop: int) -> Items:
+        """Return a range of the codes' bytes, with packed INT8 converted back to signed."""
         codes = self.codes.items(first, stop)
         return codes ^ np.uint8(128) if self.is_packed and self.kind == "INT8" else codes
 
@@ -132,9 +134,10 @@ class ScaledMatrix(TensorSource):
 
 
 def _gathered(tensor: StoredTensor, places: Indices) -> Items:
+    """Return a tensor's items at these flat indices, with a single read."""
     first = int(places.min())
-    found: Items = tensor.items(first, int(places.max()) + 1)[places - first]
-    return found
+    items: Items = tensor.items(first, int(places.max()) + 1)[places - first]
+    return items
 
 
 def scaled_matrix(find: Find, name: str) -> ScaledMatrix | None:

@@ -1,4 +1,9 @@
-"""The pretrained tensors of one stage: their shapes, their files and their bytes. Does not import torch."""
+"""Lists the pretrained tensors of one stage: their shapes, their files and their bytes. Does not import torch.
+
+A parameter has *our name*, such as `layers.5.attention.q.weight`, and a *place*: its name and layout in the model's
+files. Its *held* form is the one that the run keeps, which may be quantised. `StageBytes` presents a stage's held
+tensors as one stream of bytes, which a participant can pass on to a joiner.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[in
     table = (model.vocab_size, width)
     blocks = _block_shapes(model)
     shapes: dict[str, tuple[int, ...]] = {"embedding.weight": table} if stage.embedding else {}
-    shapes |= {f"layers.{layer}.{name}": one for layer in stage.layers for name, one in blocks[layer].items()}
+    shapes |= {f"layers.{layer}.{name}": shape for layer in stage.layers for name, shape in blocks[layer].items()}
     if stage.head:
         shapes |= {"norm.weight": (width,), "head.weight": table}
     return shapes
@@ -68,12 +73,12 @@ def _block_shapes(model: ModelConfig) -> list[Shapes]:
 
 def _described_shapes(model: ModelConfig, architecture: Architecture, stage: StageSpec) -> dict[str, tuple[int, ...]]:
     def of_end(tensors: Sequence[TensorSpec]) -> dict[str, tuple[int, ...]]:
-        tables = {one.alias: (model.vocab_size, one.shape[1]) for one in architecture.tables}
-        return {one.alias: tables.get(one.alias, one.held_shape) for one in tensors}
+        tables = {table.alias: (model.vocab_size, table.shape[1]) for table in architecture.tables}
+        return {tensor.alias: tables.get(tensor.alias, tensor.held_shape) for tensor in tensors}
 
     kinds = [list(kind.shapes(model.lora_rank, model.lora_targets)) for kind in architecture.kinds]
     layers = {
-        f"layers.{layer}.{name}": one for layer in stage.layers for name, one in kinds[architecture.layers[layer]]
+        f"layers.{layer}.{name}": shape for layer in stage.layers for name, shape in kinds[architecture.layers[layer]]
     }
     return of_end(architecture.first * stage.embedding) | layers | of_end(architecture.last * stage.head)
 
@@ -93,17 +98,17 @@ def stored_place(model: ModelConfig, name: str, shape: Sequence[int]) -> Stored:
 def stage_places(model: ModelConfig, stage: StageSpec) -> dict[str, Stored]:
     """Return the places of the parameters that a stage takes from a pretrained model."""
     shapes = parameter_shapes(model, stage)
-    return {name: stored_place(model, name, one) for name, one in shapes.items() if not is_adapter(name)}
+    return {name: stored_place(model, name, shape) for name, shape in shapes.items() if not is_adapter(name)}
 
 
 def table_names(model: ModelConfig) -> tuple[str, ...]:
     """Return the names of the embedding and of the head in the model's files."""
-    return tuple(one.stored for one in model.generic.tables) if model.generic else (EMBEDDING, HEAD)
+    return tuple(table.stored for table in model.generic.tables) if model.generic else (EMBEDDING, HEAD)
 
 
 def stage_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[int, ...]]:
     """Return the tensors that a stage takes from a pretrained model, by their names in the model's files."""
-    return {one.name: one.shape for one in stage_places(model, stage).values()}
+    return {place.name: place.shape for place in stage_places(model, stage).values()}
 
 
 def stored_names(model: ModelConfig, name: str) -> tuple[str, ...]:
@@ -118,8 +123,8 @@ def stage_files(model: ModelConfig, stage: StageSpec, files: WeightFiles) -> lis
     holding: set[str] = set()
     for name in stage_shapes(model, stage):
         candidates = map(part_names, stored_names(model, name))
-        found = ({files.index[part] for part in parts if part in files.index} for parts in candidates)
-        holding |= next(filter(None, found), set())
+        file_sets = ({files.index[part] for part in parts if part in files.index} for parts in candidates)
+        holding |= next(filter(None, file_sets), set())
     return sorted(holding)
 
 
@@ -142,7 +147,8 @@ def file_header(shapes: Shapes, types: Sequence[str]) -> bytes:
 def required_tensor(model: ModelConfig, find: Find, name: str, shape: Sequence[int]) -> TensorSource:
     """Return the tensor that has a name in a model's files. Raises PretrainedError if it is not as the settings say."""
     is_quantized = model.published_4bit or model.published_format
-    candidates = (published_tensor(find, one) if is_quantized else find(one) for one in stored_names(model, name))
+    aliases = stored_names(model, name)
+    candidates = (published_tensor(find, alias) if is_quantized else find(alias) for alias in aliases)
     where = f"The model {model.pretrained}"
     if (tensor := next(filter(None, candidates), None)) is None:
         raise PretrainedError(f"{where} has no tensor {name}, which its config.json calls for.")
@@ -169,15 +175,16 @@ def held_types(model: ModelConfig) -> set[str]:
 
 
 def held_form(tensor: TensorSource, model: ModelConfig, *, quantizes: bool) -> TensorSource:
-    """Return a tensor as the run holds it. What the publisher of a model in 4 bits has left wide, stays so."""
+    """Return a tensor as the run holds it. In a model published in 4 bits, unquantised tensors stay so."""
     dtype = quantized_type(model)
     return quantized(tensor, dtype) if dtype and quantizes and not model.published_4bit else tensor
 
 
 def held_tensors(model: ModelConfig, stage: StageSpec, paths: Sequence[Path]) -> Iterator[TensorSource]:
     """Yield the tensors of `stage_shapes` from these files, quantised as the run says. Raises PretrainedError."""
-    stored = {name: found for path in paths for name, found in stored_tensors(path).items()}
-    matrices = {one.name for name, one in stage_places(model, stage).items() if _is_held_matrix(model, name, one)}
+    stored = {name: tensor for path in paths for name, tensor in stored_tensors(path).items()}
+    places = stage_places(model, stage)
+    matrices = {place.name for name, place in places.items() if _is_held_matrix(model, name, place)}
     for name, shape in stage_shapes(model, stage).items():
         yield held_form(required_tensor(model, stored.get, name, shape), model, quantizes=name in matrices)
 
@@ -197,8 +204,8 @@ class StageBytes:
 
     def __init__(self, model: ModelConfig, stage: StageSpec, paths: Sequence[Path]) -> None:
         self._tensors = list(held_tensors(model, stage, paths))
-        self.types = tuple(one.dtype for one in self._tensors)
-        self._starts = [0, *itertools.accumulate(one.nbytes for one in self._tensors)]
+        self.types = tuple(tensor.dtype for tensor in self._tensors)
+        self._starts = [0, *itertools.accumulate(tensor.nbytes for tensor in self._tensors)]
         self.nbytes = self._starts[-1]
 
     def read_into(self, start: int, buffer: memoryview) -> None:

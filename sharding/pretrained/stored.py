@@ -1,4 +1,8 @@
-"""Tensors that are read a few rows at a time, and their places in safetensors files. Does not import torch."""
+"""Reads tensors lazily, a few rows at a time, so that none has to be in memory whole. Does not import torch.
+
+`TensorSource` is the interface, and `stored_tensors` finds the tensors of a safetensors file. An *item* is the unit of
+storage: one value of a plain tensor, or one block of a quantised one (see `value_types.py`).
+"""
 
 from __future__ import annotations
 
@@ -65,15 +69,15 @@ class TensorSource(ABC):
     def _piece_rows(self) -> list[range]:
         rows = (self.shape or (1,))[0]
         width = math.prod(self.shape[1:])
-        unit = BLOCK // math.gcd(BLOCK, width)
+        unit = BLOCK // math.gcd(BLOCK, width)  # the fewest rows that fill whole blocks
         step = unit * max(1, PIECE_VALUES // max(1, unit * width))
         return [range(first, min(first + step, rows)) for first in range(0, rows, step)]
 
     def floats(self, rows: range) -> Floats:
         """Return some rows in fp32."""
         if self.dtype == TRANSPOSED:
-            matrices = (expert_matrix(self, one) for one in rows)
-            return np.stack([one.floats(range(one.shape[0])).T for one in matrices])
+            matrices = (expert_matrix(self, expert) for expert in rows)
+            return np.stack([matrix.floats(range(matrix.shape[0])).T for matrix in matrices])
         width = math.prod(self.shape[1:])
         first, skipped = divmod(rows.start * width, BLOCK if self.dtype in QUANTIZED else 1)
         values = to_floats(self.items(first, item_count(self.dtype, rows.stop * width)), self.dtype)
@@ -100,15 +104,15 @@ class StoredTensor(TensorSource):
 
     def items(self, first: int, stop: int) -> Items:
         """Read a range of its items."""
-        found = np.empty(stop - first, ITEM_TYPES[self.dtype])
+        buffer = np.empty(stop - first, ITEM_TYPES[self.dtype])
         try:
             with self.path.open("rb") as file:
-                file.seek(self.offset + first * found.itemsize)
-                if file.readinto(found.view(np.uint8).data) != found.nbytes:
+                file.seek(self.offset + first * buffer.itemsize)
+                if file.readinto(buffer.view(np.uint8).data) != buffer.nbytes:
                     raise PretrainedError(f"{self.path} is cut short: fetch it again.")
         except OSError as error:
             raise PretrainedError(f"{self.path} cannot be read: {error.strerror}.") from None
-        return found
+        return buffer
 
     def rows(self, first: int, stop: int) -> StoredTensor:
         """Return a range of the rows of a tensor that is not quantised."""
@@ -123,6 +127,8 @@ class StoredTensor(TensorSource):
 
 @dataclass(frozen=True)
 class _Part(TensorSource):
+    """A view of consecutive items of another tensor."""
+
     whole: TensorSource
     skipped: int
 
@@ -153,17 +159,17 @@ def stored_tensors(path: Path) -> dict[str, StoredTensor]:
             text = file.read(start - 8) if start <= min(size, MAX_JSON_BYTES) else b""
     except OSError as error:
         raise PretrainedError(f"{path} cannot be read: {error.strerror}.") from None
-    found = {}
+    tensors = {}
     try:
         for name, entry in json.loads(text).items():
             if name != "__metadata__":
                 first, stop = entry["data_offsets"]
-                one = found[name] = StoredTensor(entry["dtype"], tuple(entry["shape"]), path, start + first)
-                if not all(type(number) is int and number >= 0 for number in (first, stop, *one.shape)):
+                tensor = tensors[name] = StoredTensor(entry["dtype"], tuple(entry["shape"]), path, start + first)
+                if not all(type(number) is int and number >= 0 for number in (first, stop, *tensor.shape)):
                     raise ValueError(name)
-                if start + stop > size or (one.dtype in ITEM_TYPES and one.nbytes != stop - first):
+                if start + stop > size or (tensor.dtype in ITEM_TYPES and tensor.nbytes != stop - first):
                     raise ValueError(name)
     except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         advice = "run `git lfs pull` if it is from a clone" if size < 1024 else "fetch it again"
         raise PretrainedError(f"{path} is no whole safetensors file: {advice}.") from None
-    return found
+    return tensors

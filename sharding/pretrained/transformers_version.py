@@ -40,9 +40,9 @@ def check_transformers(version: str = "") -> None:
 
     Another version may compute a layer differently, and then the replicas of a stage would not do the same work.
     """
-    found = installed_version()
+    installed = installed_version()
     needed = requirement(version)
-    if _is_recent(found) and version in ("", found):
+    if _is_recent(installed) and version in ("", installed):
         return
     what = f"This run computes with transformers {version}" if version else "This model needs transformers"
-    raise MissingLibraryError(f"{what}, and this machine has {found or 'none'}: run `pip install '{needed}'`.")
+    raise MissingLibraryError(f"{what}, and this machine has {installed or 'none'}: run `pip install '{needed}'`.")

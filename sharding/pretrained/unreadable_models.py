@@ -1,4 +1,4 @@
-"""Names what a user has given in the place of a model that can be read."""
+"""Explains what a path holds if it is no readable model, such as GGUF or a pickle, and what to do about it."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def check_is_model(source: str) -> None:
     if (path / CONFIG).is_symlink():
         raise PretrainedError(f"{CONFIG} in {source} is a link to a file that is gone. Copy the folder with `cp -L`.")
     patterns = (f"{'*/' * depth}*{CONFIG}" for depth in (1, 2, 3))
-    found = (file.parent for pattern in patterns for file in sorted(islice(path.glob(pattern), 100), reverse=True))
-    if (below := next(filter(_has_config, found), None)) is not None:
+    folders = (file.parent for pattern in patterns for file in sorted(islice(path.glob(pattern), 100), reverse=True))
+    if (below := next(filter(_has_config, folders), None)) is not None:
         raise PretrainedError(f"{source} has no {CONFIG}, but a folder below it has a model. Name that one: {below}")
     if not any(path.glob("model*.safetensors")) and (content := other_weights(source)):
         raise PretrainedError(f"{source} has no {CONFIG}. {content}")
@@ -58,12 +58,10 @@ def other_weights(source: str) -> str:
     """Return a sentence on what a folder has in the place of model.safetensors, or nothing."""
     folder = Path(os.path.expanduser(source))
     for pattern, kind in _KINDS.items():
-        if (found := min(folder.glob(pattern), default=None)) is not None:
-            return (
-                f"It has {found.name}, {kind if found.exists() else 'a link to a file that is gone: fetch it again'}."
-            )
-    found = next(filter(_is_gguf, sorted(islice(folder.glob("*"), 100))), None)
-    return "" if found is None else f"It has {found.name}, {_GGUF}."
+        if (file := min(folder.glob(pattern), default=None)) is not None:
+            return f"It has {file.name}, {kind if file.exists() else 'a link to a file that is gone: fetch it again'}."
+    file = next(filter(_is_gguf, sorted(islice(folder.glob("*"), 100))), None)
+    return "" if file is None else f"It has {file.name}, {_GGUF}."
 
 
 def has_gguf(folder: str) -> bool:
@@ -72,7 +70,7 @@ def has_gguf(folder: str) -> bool:
 
 
 def _is_gguf(file: Path) -> bool:
-    """Ollama's files, and some downloads, have no ending."""
+    """Whether a file is in the format GGUF. Also check its first bytes: Ollama's and some others have no suffix."""
     if os.path.isfile(file) and file.suffix != ".gguf":
         with contextlib.suppress(OSError), file.open("rb") as stream:
             return re.match(rb"GGUF[\x00-\x09]", stream.read(5)) is not None

@@ -48,7 +48,11 @@ QUANTIZED: dict[str, np.dtype[Any]] = {
     **SCALED,
 }
 _PARTS = {"U8": "u1", "I8": "i1", "F8_E4M3": "u1", "F8_E8M0": "u1", "I32": "<i4", "I64": "<i8"}
-ITEM_TYPES: dict[str, np.dtype[Any]] = {**PLAIN, **QUANTIZED, **{name: np.dtype(one) for name, one in _PARTS.items()}}
+ITEM_TYPES: dict[str, np.dtype[Any]] = {
+    **PLAIN,
+    **QUANTIZED,
+    **{name: np.dtype(code) for name, code in _PARTS.items()},
+}
 """The plain types have the names that safetensors gives them."""
 LEVELS = {
     "NF4": np.array(
@@ -62,7 +66,7 @@ LEVELS = {
 }
 """The value of each code, as a share of its block's scale."""
 ROUNDED_AT_ONCE = 1024
-"""This many blocks stay in the processor's cache while they are compared with all levels."""
+"""This many blocks stay in the CPU's cache while they are compared with all levels."""
 
 
 def _e4m3() -> Floats:
@@ -98,7 +102,11 @@ def block_type(kind: str, group: int, *, has_zeros: bool) -> str:
     """Return the type that holds codes whose scale changes after `group` values. It is F32 if no blocks can."""
     if kind == "MXFP4":
         return kind
-    return "F32" if group % HALF_BLOCK else f"{kind}{'G32' if group % BLOCK else ''}{'Z' if has_zeros else ''}"
+    if group % HALF_BLOCK:
+        return "F32"
+    halves = "G32" if group % BLOCK else ""
+    zeros = "Z" if has_zeros else ""
+    return f"{kind}{halves}{zeros}"
 
 
 def powers_of_two(exponents: Items) -> Floats:
@@ -141,7 +149,7 @@ def quantize(values: Floats, dtype: str, sensitivities: Items | None = None) -> 
     Args:
         values: whole rows of a matrix, if `sensitivities` are given.
         dtype: the type of the blocks.
-        sensitivities: of that matrix's columns. Only INT6 uses them.
+        sensitivities: those of the matrix's columns. Only INT6 uses them.
     """
     rows = (np.pad(values, (0, -len(values) % BLOCK)) if len(values) % BLOCK else values).reshape(-1, BLOCK)
     if dtype == "INT6":
@@ -192,6 +200,7 @@ def _int6_codes(levels: Items) -> Items:
 
 
 def _int6_levels(codes: Items) -> Items:
+    """Undo `_int6_codes`."""
     low = codes & 3
     return np.concatenate((codes, low[:, :16] << 6 | low[:, 16:32] << 4 | low[:, 32:] << 2), 1) >> 2
 

@@ -39,6 +39,7 @@ def held_value(stored: Tensor, place: Stored) -> Tensor:
     """Return the parameter for a tensor of the files. Of one with all experts, `stored` is a single matrix."""
     if not place.terms:
         return stored.T.contiguous() if place.transposed else stored
+    # Split the values into terms that add up to them, so that the stage can hold fp32 values in bf16.
     rest = stored.flatten().float()
     terms = []
     for _ in range(place.terms - 1):
@@ -67,6 +68,6 @@ def read_whole(source: TensorSource) -> Tensor:
 
 def in_memory(values: Tensor) -> MemoryTensor:
     """Return a tensor of one of TYPES in the form that the tensors of files have."""
-    dtype = next(name for name, one in TORCH_TYPES.items() if one is values.dtype)
+    dtype = next(name for name, known in TORCH_TYPES.items() if known is values.dtype)
     items = values.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().view(PLAIN[dtype])
     return MemoryTensor(dtype, tuple(values.shape), items)
