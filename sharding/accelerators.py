@@ -1,4 +1,4 @@
-"""The kinds of devices that a shard computes on: the CPU, NVIDIA's and AMD's cards, and Apple's GPU.
+"""The kinds of devices that a shard computes on: the CPU, NVIDIA's and AMD's GPUs, and Apple's GPU.
 
 Other modules ask `accelerator(device)` what a device has and can do, and call neither `torch.cuda` nor `torch.mps`.
 Methods without an index are about the device that the calling thread has selected.
@@ -19,11 +19,11 @@ from sharding.devices import BF16_CAPABILITY, FP8_CAPABILITY, DeviceProperties, 
 from sharding.limits import available_memory, total_memory
 
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
-"""These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""
+"""These architectures have matrix instructions for bf16. torch says that all AMD GPUs support the type."""
 AMD_WITH_FP8 = ("gfx94", "gfx95", "gfx12")
 FLASH_HEAD_MULTIPLE = 8
 FREE_MARGIN = 0.05
-"""This share of a card stays free under a limit. Under WSL, calls can fail before all memory is used."""
+"""This share of a GPU stays free under a limit. Under WSL, calls can fail before all memory is used."""
 
 
 class Accelerator:
@@ -35,7 +35,7 @@ class Accelerator:
     updates_exactly = True
     """Whether an optimizer's update has the same bits as on a CPU. If not, the CPU has to compute it."""
     casts_in_kernels = False
-    """Whether an elementwise operator takes operands of several types without copying them first."""
+    """Whether an elementwise operator takes operands of several dtypes without copying them first."""
     fuses_norm = False
     """Whether torch's RMSNorm is one kernel, which keeps only its input."""
     collectives = "gloo"
@@ -59,7 +59,7 @@ class Accelerator:
         return 0
 
     def properties(self, index: int | None = None) -> DeviceProperties:
-        """Return the name, size and types of a device."""
+        """Return the name, size and supported dtypes of a device."""
         return DeviceProperties("CPU", total_memory(), has_bf16=False)
 
     def memory(self, index: int | None = None) -> tuple[int, int]:
@@ -91,7 +91,7 @@ class Accelerator:
         return None
 
     def mark(self) -> torch.cuda.Event | None:
-        """Return a mark for a `Stopwatch`. A device that has none is waited for instead."""
+        """Return a timing event for a `Stopwatch`. A device without events synchronizes and returns None."""
         self.synchronize()
         return None
 
@@ -101,7 +101,7 @@ class Accelerator:
 
     @contextmanager
     def side_stream(self, index: int) -> Iterator[None]:
-        """Work beside the later kernels of other threads, but after their earlier ones."""
+        """Run the enclosed kernels on a second stream: after other threads' earlier ones, beside their later ones."""
         yield
 
     def use_own_stream(self, index: int) -> None:
@@ -115,7 +115,7 @@ class Accelerator:
         return torch.empty(shape, dtype=dtype, device=device)
 
     def identity(self) -> str:
-        """Return what tells this GPU from all others; empty if processes cannot share its memory."""
+        """Return a unique id of this GPU; empty if processes cannot share its memory."""
         return ""
 
     def share(self, values: Tensor) -> list[Any]:
@@ -123,7 +123,7 @@ class Accelerator:
         raise NotImplementedError
 
     def open_shared(self, shared: list[Any], like: Tensor) -> Tensor:
-        """Return the tensor of which another process has returned `share`."""
+        """Open another process's tensor, given what `share` has returned there."""
         raise NotImplementedError
 
     def offload(self, values: Tensor) -> Tensor:
@@ -157,11 +157,11 @@ class Accelerator:
         return False
 
     def groups_products(self) -> bool:
-        """Whether torch's `grouped_mm` runs on the device, and is faster than a product for each group."""
+        """Whether torch's `grouped_mm` runs on the device, and is faster than a matmul for each group."""
         return False
 
     def multiplies_fp8(self) -> bool:
-        """Whether the device has a kernel for products of FP8 matrices."""
+        """Whether the device has a kernel for matmuls of FP8 matrices."""
         return False
 
 
@@ -180,7 +180,7 @@ class _Nvidia(Accelerator):
         return torch.cuda.device_count()
 
     def select(self, rank: int) -> int:
-        index = rank % self.count()  # Ray shows each shard only its own card, as number 0
+        index = rank % self.count()  # Ray shows each shard only its own GPU, as number 0
         torch.cuda.set_device(index)
         return index
 
@@ -254,7 +254,7 @@ class _Nvidia(Accelerator):
         event.synchronize()
 
     def arriving(self, shape: tuple[int, ...], dtype: torch.dtype, device: str) -> Tensor:
-        """A free block of the computing stream may still be used by its kernels, so this takes an idle stream's."""
+        """Allocate the tensor on an idle stream: kernels may still use a free block of the computing stream."""
         if self._idle_stream is None:
             self._idle_stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
         with torch.cuda.stream(self._idle_stream):
@@ -296,7 +296,7 @@ class _Nvidia(Accelerator):
 
     def fetch(self, offloaded: Tensor, device: torch.device) -> Callable[[], Tensor]:
         stream = self._copy_stream(device)
-        # Each stream has cached blocks of its own, and those of the computing one may fill the card.
+        # Each stream has cached blocks of its own, and those of the computing one may fill the GPU.
         values = torch.empty_like(offloaded, device=device)
         stream.wait_stream(torch.cuda.current_stream(device))  # its kernels may still use that block
         with torch.cuda.stream(stream):
@@ -312,7 +312,7 @@ class _Nvidia(Accelerator):
 
     @contextmanager
     def attention_for_any_length(self) -> Iterator[None]:
-        """torch prefers cuDNN on an H100. That builds a plan for each new length, which can take a second."""
+        """Turn off cuDNN's attention, which torch prefers on an H100. It can take a second to plan each new length."""
         was_enabled = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
         torch.backends.cuda.enable_cudnn_sdp(False)
         try:
@@ -354,7 +354,7 @@ def _attention_call(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | No
 
 
 class _Amd(_Nvidia):
-    """torch's ROCm build calls these cards `cuda`, but their capability does not mean what NVIDIA's does."""
+    """AMD's GPUs. torch's ROCm build calls them `cuda`, but their capability does not mean what NVIDIA's does."""
 
     def properties(self, index: int | None = None) -> DeviceProperties:
         card = torch.cuda.get_device_properties(index)
@@ -398,7 +398,7 @@ class _Apple(Accelerator):
         return torch.mps.current_allocated_memory(), torch.mps.driver_allocated_memory()
 
     def peak_memory(self) -> int:
-        """torch records no peak here. Its allocator keeps what it has once had, which comes close."""
+        """Return what the allocator holds. torch records no peak here, but the allocator keeps what it once had."""
         return torch.mps.driver_allocated_memory()
 
     def synchronize(self) -> None:
@@ -423,7 +423,7 @@ def accelerator(device: str | torch.device) -> Accelerator:
 
 
 def has_cards() -> bool:
-    """Whether torch reaches the driver of an NVIDIA or AMD card. A card may be counted although it does not."""
+    """Whether torch reaches the driver of an NVIDIA or AMD GPU. A GPU may be counted although it does not."""
     return torch.cuda.is_available()
 
 

@@ -13,7 +13,7 @@ _memfd_create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
 
 
 def has_anonymous_files() -> bool:
-    """Whether the system has them, as Linux does."""
+    """Whether the system has anonymous files, as Linux does."""
     return _memfd_create is not None
 
 

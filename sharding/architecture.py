@@ -2,6 +2,9 @@
 
 `sharding.inspection` writes it when a run starts, and it travels as the text `model.architecture`. With it, planners,
 participants and exports know every tensor of every layer without transformers, and without the model's files.
+
+Layers with the same tensors share a *kind*. Each tensor has three names: its `path` in transformers' modules, its
+`stored` name in the files, and its `name` as a parameter of a stage.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ def config_value(config: Mapping[str, Any], *names: str) -> Any:
 
 
 class Role(StrEnum):
-    """What a stage makes of a tensor.
+    """How a stage holds and uses a tensor.
 
     No optimizer changes buffers and frozen routers, but a full fine-tuning must have them in its state, because a
     joiner gets nothing else. So they are parameters without a gradient, and flat, because vectors have no weight decay.
@@ -62,7 +65,7 @@ class Role(StrEnum):
     """Some rows of a parameter that the files have in several tensors."""
     ROUTER = "router"
     BUFFER = "buffer"
-    """It is kept as EXACT_TERMS terms, so that a stage that computes in bf16 does not round it."""
+    """A buffer. It is kept as a sum of EXACT_TERMS terms, so that a stage that computes in bf16 does not round it."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +105,7 @@ class TensorSpec:
 
     @property
     def terms(self) -> int:
-        """See `Stored.terms`."""
+        """The number of terms whose sum the stage holds in place of this tensor; 0 for an ordinary parameter."""
         return 0 if self.is_trained else {Role.ROUTER: 1, Role.BUFFER: EXACT_TERMS}.get(self.role, 0)
 
     @property
@@ -129,17 +132,21 @@ class TensorSpec:
         """Return the name of the stage's parameter, without `layers.N.`."""
         if self.role is Role.EXPERTS:
             return f"{self.path}_{self.part}.{expert}.weight"
-        suffix = "_fixed" if self.terms else f"_{self.part}" if self.role is Role.PART else ""
+        suffix = ""
+        if self.terms:
+            suffix = "_fixed"
+        elif self.role is Role.PART:
+            suffix = f"_{self.part}"
         return self.alias or self.path + suffix
 
     def is_target(self, targets: Collection[str]) -> bool:
         """Whether it gets an adapter. As in peft, a target is the end of a module's path."""
         return self.role is Role.LINEAR and any(
-            one == ALL_LINEAR or f".{self.module}".endswith(f".{one}") for one in targets
+            target == ALL_LINEAR or f".{self.module}".endswith(f".{target}") for target in targets
         )
 
     def place(self, layer: int, expert: int) -> Stored:
-        """Return where the files have it."""
+        """Return where the files store this tensor for a layer and an expert."""
         name = self.stored.replace(LAYER, str(layer)).replace(EXPERT, str(expert))
         shape = self.shape[::-1] if self.transposed else self.shape
         if self.experts and EXPERT not in self.stored:
@@ -159,25 +166,30 @@ class LayerKind:
     @cached_property
     def by_name(self) -> dict[str, tuple[TensorSpec, int]]:
         """The tensor and the expert of each parameter."""
-        return {one.name(expert): (one, expert) for one in self.tensors for expert in range(max(1, one.experts))}
+        return {
+            tensor.name(expert): (tensor, expert) for tensor in self.tensors for expert in range(max(1, tensor.experts))
+        }
 
     @cached_property
     def size(self) -> int:
         """The number of its parameters, without adapters."""
-        return sum(one.size for one in self.tensors)
+        return sum(tensor.size for tensor in self.tensors)
 
     @cached_property
     def matrices(self) -> list[TensorSpec]:
         """The weights that can be quantised."""
-        return [one for one in self.tensors if one.role in (Role.LINEAR, Role.EXPERTS)]
+        return [tensor for tensor in self.tensors if tensor.role in (Role.LINEAR, Role.EXPERTS)]
 
     @cached_property
     def balancing_bias(self) -> TensorSpec | None:
         """The bias by which its router balances the experts, if it has one."""
-        return next((one for one in self.tensors if one.is_balancing_bias), None)
+        return next((tensor for tensor in self.tensors if tensor.is_balancing_bias), None)
 
     def with_trained_router(self) -> LayerKind:
-        """Return it with a router that learns. A balancing bias moves by less than bf16 resolves, so it is a buffer."""
+        """Return this kind with a router that learns.
+
+        A balancing bias becomes a buffer, because it moves by less than bf16 resolves.
+        """
 
         def trained(tensor: TensorSpec) -> TensorSpec:
             if tensor.is_balancing_bias:
@@ -188,13 +200,13 @@ class LayerKind:
 
     def shapes(self, rank: int, targets: Collection[str]) -> Iterator[tuple[str, tuple[int, ...]]]:
         """Yield the name and shape of each parameter in the stage's order, with adapters of this rank."""
-        adapted = {one.module: one.shape for one in self.tensors if rank and one.is_target(targets)}
-        last = {one.module: name for name, (one, _) in self.by_name.items()}
-        for name, (one, _) in self.by_name.items():
-            yield name, one.held_shape
-            if one.module in adapted and last[one.module] == name:
-                yield f"{one.module}.lora_A.weight", (rank, adapted[one.module][1])
-                yield f"{one.module}.lora_B.weight", (adapted[one.module][0], rank)
+        adapted = {tensor.module: tensor.shape for tensor in self.tensors if rank and tensor.is_target(targets)}
+        last = {tensor.module: name for name, (tensor, _) in self.by_name.items()}
+        for name, (tensor, _) in self.by_name.items():
+            yield name, tensor.held_shape
+            if tensor.module in adapted and last[tensor.module] == name:
+                yield f"{tensor.module}.lora_A.weight", (rank, adapted[tensor.module][1])
+                yield f"{tensor.module}.lora_B.weight", (adapted[tensor.module][0], rank)
 
 
 class LayerCosts(NamedTuple):
@@ -204,7 +216,7 @@ class LayerCosts(NamedTuple):
     """The FLOPs of a forward pass for each token, and below for each pair."""
     pair_flops: int
     matrix_flops: int
-    """The part of `flops` that is products with weights."""
+    """The part of `flops` that is matmuls with weights."""
     activations: int
     """The bytes that are kept for the backward pass for each token, and below for each pair."""
     pair_activations: int
@@ -213,7 +225,7 @@ class LayerCosts(NamedTuple):
     state: int
     """The bytes of the cache for each sequence, such as a recurrent state."""
     bf16_activations: int = 0
-    """These are more than half of those in fp32, because norms and recurrent layers compute in fp32."""
+    """`activations` in bf16. They are more than half of fp32's, because norms and recurrent layers compute in fp32."""
     bf16_pair_activations: int = 0
 
     def kept(self, tokens: int, *, is_bf16: bool) -> int:
@@ -297,7 +309,7 @@ class Architecture:
     @cached_property
     def routed_layers(self) -> frozenset[int]:
         """The layers that have experts."""
-        routes = [any(one.role is Role.ROUTER for one in kind.tensors) for kind in self.kinds]
+        routes = [any(tensor.role is Role.ROUTER for tensor in kind.tensors) for kind in self.kinds]
         return frozenset(layer for layer, kind in enumerate(self.layers) if routes[kind])
 
     @property
@@ -306,7 +318,7 @@ class Architecture:
         return any(kind.balancing_bias for kind in self.kinds)
 
     def usual_balance(self, *, is_new: bool) -> float:
-        """Return the rate of that bias, or the weight of the auxiliary loss. `is_new`: the weights begin at random."""
+        """Return the balancing bias's rate, or the auxiliary loss's weight. `is_new`: the weights begin at random."""
         if self.has_balancing_bias:
             return USUAL_BALANCE
         weight = config_value(self.config, *BALANCE_WEIGHTS)
@@ -338,30 +350,34 @@ class Architecture:
 
     def targets(self, wanted: Collection[str] = (ALL_LINEAR,)) -> list[str]:
         """Return the paths, inside their layers, of the linear layers that these LoRA targets name."""
-        return list(dict.fromkeys(one.module for kind in self.kinds for one in kind.tensors if one.is_target(wanted)))
+        return list(
+            dict.fromkeys(tensor.module for kind in self.kinds for tensor in kind.tensors if tensor.is_target(wanted))
+        )
 
     def find(self, name: str) -> tuple[TensorSpec, Stored]:
         """Return the tensor of a stage's parameter that is no adapter, and its place in the files. Raises KeyError."""
         if not name.startswith("layers."):
-            found = {one.alias: one for one in (*self.first, *self.last)}[name]
-            return found, found.place(0, 0)
+            spec = {tensor.alias: tensor for tensor in (*self.first, *self.last)}[name]
+            return spec, spec.place(0, 0)
         _, layer, inner = name.split(".", 2)
-        found, expert = self.kind(int(layer)).by_name[inner]
-        return found, found.place(int(layer), expert)
+        spec, expert = self.kind(int(layer)).by_name[inner]
+        return spec, spec.place(int(layer), expert)
 
     def text(self) -> str:
-        """Return it as JSON, in which nothing looks like a path or like a reference to another setting."""
+        """Serialise to JSON, in which nothing looks like a path or like a reference to another setting."""
         text: str = _adapter().dump_json(self, exclude_defaults=True).decode()
         return text.replace("/", "\\u002f").replace("$", "\\u0024")
 
 
 @lru_cache(maxsize=16)
 def parse_architecture(text: str) -> Architecture:
-    """Return the description of which `Architecture.text` has made a text. Raises ValueError."""
+    """Parse the result of `Architecture.text`. Raises ValueError."""
     try:
-        found: Architecture = _adapter().validate_json(text)
-        if max(found.layers) < len(found.kinds) and all(len(one.shape) == 2 for one in found.tables):
-            return found
+        architecture: Architecture = _adapter().validate_json(text)
+        if max(architecture.layers) < len(architecture.kinds) and all(
+            len(table.shape) == 2 for table in architecture.tables
+        ):
+            return architecture
     except ValueError, KeyError:
         pass
     raise ValueError(

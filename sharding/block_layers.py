@@ -38,7 +38,7 @@ class BlockKind:
     has_attention: bool
     """Whether it has an `Attention` of `tessera.nn`."""
     is_tokenwise: bool
-    """Whether tokens meet only in those. Then they mask documents and keep a key-value cache for the whole block."""
+    """Whether tokens mix only in such layers. These then mask documents and keep the block's key-value cache."""
     cached: Annotated[int, Interval(ge=0, le=10**12)]
     """The values that generation keeps of each token."""
     is_random: bool = False
@@ -95,10 +95,10 @@ class BlockLayers:
 def parse_block_layers(text: str) -> BlockLayers:
     """Return the description in a config. Raises ValueError if it is damaged."""
     try:
-        found = TypeAdapter(BlockLayers).validate_json(text)
-        has_matrices = all(len(shape) == 2 for kind in found.kinds for shape in kind.matrices().values())
-        if has_matrices and found.layers and set(found.layers) == set(range(len(found.kinds))):
-            return found
+        described = TypeAdapter(BlockLayers).validate_json(text)
+        has_matrices = all(len(shape) == 2 for kind in described.kinds for shape in kind.matrices().values())
+        if has_matrices and described.layers and set(described.layers) == set(range(len(described.kinds))):
+            return described
     except ValidationError, KeyError:
         pass
     raise ValueError("model.block_layers is malformed. Leave it out: the launcher sets it.")

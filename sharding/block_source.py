@@ -83,7 +83,7 @@ def _written(part: Any) -> tuple[str, list[type]]:
 
 @dataclass(frozen=True)
 class _Scope:
-    """Where a definition stands."""
+    """The surroundings of a definition: the values of its outer names, and its file's syntax tree."""
 
     values: Mapping[str, Any]
     """What its global and enclosing names mean."""
@@ -109,7 +109,7 @@ class _ModuleWriter:
         return head + "\n\n\n".join(["\n".join(sorted(self._imports)), *self._statements]) + "\n"
 
     def bind(self, name: str, value: object, scope: _Scope) -> None:
-        """Let a name of the module mean this value."""
+        """Define a name in the written module: by an import, by copying a definition, or by an assignment."""
         if name in self._bound:
             known = self._bound[name]
             if known is not value and not (_is_literal(value) and repr(known) == repr(value)):
@@ -148,8 +148,8 @@ class _ModuleWriter:
             return f"{{{', '.join(pairs)}}}"
         if isinstance(value, functools.partial):
             self.bind("partial", functools.partial, scope)
-            given = [self._expression(item, scope) for item in (value.func, *value.args)]
-            return f"partial({', '.join(given)}, **{self._expression(value.keywords, scope)})"
+            arguments = [self._expression(item, scope) for item in (value.func, *value.args)]
+            return f"partial({', '.join(arguments)}, **{self._expression(value.keywords, scope)})"
         if (type(value).__module__, type(value).__name__) == ("torch", "dtype"):
             self.bind("torch", sys.modules["torch"], scope)
             return str(value)
@@ -166,7 +166,7 @@ class _ModuleWriter:
         if isinstance(value, ModuleType):
             if self.is_copied(value.__name__):
                 raise SourceError(f"it uses the module {value.__name__} as a whole")
-            return f"import {value.__name__}" + f" as {name}" * (name != value.__name__)
+            return f"import {_aliased(value.__name__, name)}"
         module = getattr(value, "__module__", None) or ""
         own_name = getattr(value, "__name__", "")
         if module.partition(".")[0] in OF_TESSERA and module.partition(".")[0] != self._own_package:
@@ -174,17 +174,17 @@ class _ModuleWriter:
             public: str = next((key for key in layers.get("__all__", ()) if layers[key] is value), "")
             if not public:
                 raise SourceError(f"it uses {own_name or name} of Tessera, which tessera.nn does not have")
-            return f"from .{LAYERS_MODULE} import {public}" + f" as {name}" * (name != public)
+            return f"from .{LAYERS_MODULE} import {_aliased(public, name)}"
         if not module or self.is_copied(module) or getattr(sys.modules.get(module), own_name, None) is not value:
             return ""
-        return f"from {module} import {own_name}" + f" as {name}" * (name != own_name)
+        return f"from {module} import {_aliased(own_name, name)}"
 
     @property
     def _own_package(self) -> str:
         return "" if self._package in (*OF_TESSERA, *_NEVER_COPIED) else self._package
 
     def is_copied(self, module: str) -> bool:
-        """Whether a module is no library that whoever loads the export could install."""
+        """Whether a module's definitions must be copied, because whoever loads the export cannot install it."""
         top = module.partition(".")[0]
         if top in sys.stdlib_module_names or top in _NEVER_COPIED:
             return False
@@ -199,7 +199,7 @@ class _ModuleWriter:
     def _adapted(self, node: ast.AST, scope: _Scope) -> str:
         """Return the source of a definition for this module, and bind the names that it uses."""
         if isinstance(node, ast.ClassDef | ast.FunctionDef):
-            node.decorator_list = [one for one in node.decorator_list if not _registers(one, scope)]
+            node.decorator_list = [decorator for decorator in node.decorator_list if not _registers(decorator, scope)]
         flattener = _Flattener(self, scope, {name for name, _ in _outer_names(ast.unparse(node))})
         source = ast.unparse(flattener.visit(node))
         scope = _Scope({**scope.values, **flattener.values}, scope.file)
@@ -255,11 +255,16 @@ class _Flattener(ast.NodeTransformer):
             raise SourceError(f"it imports {module} inside of a function, and not at the top of its file")
 
 
+def _aliased(imported: str, name: str) -> str:
+    return imported if name == imported else f"{imported} as {name}"
+
+
 def _is_literal(value: object) -> bool:
+    """Whether a value's `repr` is a literal that gives the value back, and is the same in every process."""
     with contextlib.suppress(ValueError, SyntaxError):
         is_plain = type(value) in (bool, int, float, str, bytes, tuple, list, dict, type(None))
         if is_plain and bool(ast.literal_eval(repr(value)) == value):
-            return not any(isinstance(node, ast.Set) for node in ast.walk(ast.parse(repr(value))))  # it has no order
+            return not any(isinstance(node, ast.Set) for node in ast.walk(ast.parse(repr(value))))  # a set has no order
     return False
 
 
@@ -313,8 +318,8 @@ def _definition_of(value: Any) -> tuple[ast.AST, _Scope]:
         file = ast.parse("".join(inspect.findsource(functions[0].__code__ if functions else value)[0]))
     except OSError, TypeError, SyntaxError:
         raise SourceError(f"Python cannot find the source of {value.__name__}") from None
-    found = [node for node in ast.walk(file) if _name_and_line(node) == (value.__name__, line)]
-    if len(found) != 1:
+    matches = [node for node in ast.walk(file) if _name_and_line(node) == (value.__name__, line)]
+    if len(matches) != 1:
         raise SourceError(f"the source of {value.__name__} has changed, or shares its line with another function")
     values = dict(functions[0].__globals__ if functions else vars(sys.modules[value.__module__]))
     if is_class:  # the bases of a class that a function has defined may be that function's variables
@@ -323,7 +328,7 @@ def _definition_of(value: Any) -> tuple[ast.AST, _Scope]:
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # it was never filled
                 values[name] = cell.cell_contents
-    return found[0], _Scope(values, file)
+    return matches[0], _Scope(values, file)
 
 
 def _methods(cls: type) -> Iterator[FunctionType]:
@@ -338,5 +343,5 @@ def _methods(cls: type) -> Iterator[FunctionType]:
 
 def _name_and_line(node: ast.AST) -> tuple[str, int] | None:
     if isinstance(node, ast.ClassDef | ast.FunctionDef):
-        return node.name, min(one.lineno for one in (node, *node.decorator_list))
+        return node.name, min(part.lineno for part in (node, *node.decorator_list))
     return ("<lambda>", node.lineno) if isinstance(node, ast.Lambda) else None

@@ -1,5 +1,6 @@
 """The description of a custom codec's `sender` and `receiver`, which `model.codec_ends` has as JSON. No torch.
 
+The sender encodes a stage's output, and the receiver decodes the next stage's input.
 They learn by the model's gradient, and the model cannot compute without them. So they are layers of its stages, and
 averages, optimizers, checkpoints and hashes treat their parameters like all others.
 """
@@ -29,7 +30,7 @@ class CodecEnds:
     layers: tuple[int, ...]
     """The layer before each boundary."""
     sender: tuple[Size, ...]
-    """The number of values of each of its parameters."""
+    """The number of values of each of the sender's parameters."""
     receiver: tuple[Size, ...]
 
     def as_text(self) -> str:

@@ -1,5 +1,8 @@
 """The user's numeric columns, and which of them a custom loss asks for. Does not import torch.
 
+A *column* is an extra field of the training data, such as a weight for each token. A loss asks for one by having a
+parameter of that name.
+
 All columns of a microbatch travel beside its labels as one int32 array [B, T, W], in which floats are their float32
 bits. A value belongs to the token that is predicted, as a label does. A row's value is repeated for each of its tokens.
 """
@@ -47,10 +50,10 @@ class Column:
     @classmethod
     def parse(cls, written: str) -> Column:
         """Return the column that `str` has written. Raises ValueError."""
-        found = re.fullmatch(r"(\w+):(int|float)32(?:\[([1-9]\d{0,5})\])?", written)
-        if found is None:
+        parts = re.fullmatch(r"(\w+):(int|float)32(?:\[([1-9]\d{0,5})\])?", written)
+        if parts is None:
             raise ValueError(f"{written!r} in train.columns is no name with a type, such as weight:float32.")
-        return cls(found[1], found[2] == "int", int(found[3] or 0))
+        return cls(parts[1], parts[2] == "int", int(parts[3] or 0))
 
     @property
     def dtype(self) -> str:
@@ -112,6 +115,7 @@ def loss_arguments(function: Callable[..., Any], options: Mapping[str, Any]) -> 
         and parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
         and parameter.name not in options
     )
+    # `loss(logits, weights)` asks for a column, whereas `loss(logits, targets)` takes the labels by position.
     has_one_column = len(names) == 2 and names[0] == LOGITS and not _FOR_LABELS.fullmatch(names[1])
     is_by_name = len(names) > 2 or LOGPROBS in names or ROW_LENGTHS in names or LOGITS in names[1:]
     return names if is_by_name or has_one_column else ()
@@ -125,5 +129,5 @@ def asked_arguments(train: TrainConfig) -> tuple[str, ...]:
 
 
 def asked_columns(train: TrainConfig) -> tuple[str, ...]:
-    """Return the names of the columns among them. Raises PartError."""
+    """Return the names of the columns that the run's loss asks for. Raises PartError."""
     return tuple(name for name in asked_arguments(train) if name not in COMPUTED)

@@ -175,7 +175,7 @@ class PretrainedFacts:
         size = len(LayerCosts._fields)
         kinds = self.generic.layers if self.generic and self.layer_costs else ()
         return [
-            LayerCosts(*self.layer_costs[size * one : size * (one + 1)]) for one in kinds[layers.start : layers.stop]
+            LayerCosts(*self.layer_costs[size * kind : size * (kind + 1)]) for kind in kinds[layers.start : layers.stop]
         ]
 
 
@@ -285,8 +285,8 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
         return bool(self.config or (self.architecture and not self.is_pretrained))
 
 
-NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}
-"""The values of a model without one."""
+NO_OWN_BLOCK: dict[str, Any] = {name: value for name, value in vars(ModelConfig()).items() if name.startswith("block")}
+"""The values of the `block*` fields in a model without a custom block."""
 
 
 @dataclass(frozen=True)

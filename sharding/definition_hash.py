@@ -1,4 +1,8 @@
-"""The hash of a part that a script or a notebook defines, and that has no package whose files could be hashed."""
+"""Hashes a custom part (see `sharding.parts`) that a script or a notebook defines.
+
+Such a part has no package whose files could be hashed. So the hash covers its bytecode, and recursively the values and
+definitions that it uses in its own module. Anything from another module counts only by its name.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def _definition(thing: object, module: str, seen: set[int]) -> Iterator[object]:
         case tuple() | list():
             parts = list(thing)
         case dict():
-            parts = [one for pair in thing.items() for one in pair]
+            parts = [item for pair in thing.items() for item in pair]
         case set() | frozenset():
             parts = sorted(thing, key=repr)
         case partial():
@@ -46,12 +50,15 @@ def _definition(thing: object, module: str, seen: set[int]) -> Iterator[object]:
             parts.append(getattr(thing, "__wrapped__", None))
         case type() if thing.__module__ == module:
             skipped = ("__firstlineno__", "__module__", "__slotnames__")
-            parts = [*thing.__bases__, *(one for pair in vars(thing).items() if pair[0] not in skipped for one in pair)]
+            parts = [
+                *thing.__bases__,
+                *(item for pair in vars(thing).items() if pair[0] not in skipped for item in pair),
+            ]
         case _:
             yield getattr(thing, "__name__", type(thing).__name__)
     seen.add(id(thing))
-    for one in parts:
-        yield from _definition(one, module, seen)
+    for part in parts:
+        yield from _definition(part, module, seen)
 
 
 def _names(code: CodeType) -> Iterator[str]:

@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from sharding.local_config import LocalConfig
 
 BF16_CAPABILITY = (8, 0)
-"""Older cards have no tensor cores for bf16, and emulate it."""
+"""Older GPUs have no tensor cores for bf16, and emulate it."""
 FP8_CAPABILITY = (8, 9)
 """Older GPUs have no tensor cores for FP8."""
 NO_DIRECT_TRANSFERS = "NCCL_P2P_DISABLE"
-"""With this variable at 1, NCCL and AMD's RCCL send values between cards through the main memory."""
+"""With this variable at 1, NCCL and AMD's RCCL send values between GPUs through the main memory."""
 WITHOUT_C_COMPILER = {"TORCH_DISABLE_NATIVE_JIT": "1"}
-"""Without it, torch gives some eager operators to Triton, which needs a C compiler. torch reads it at its import."""
+"""Keeps torch from giving some eager operators to Triton, which needs a C compiler. torch reads it at its import."""
 
 
 def need_no_c_compiler() -> None:
@@ -42,7 +42,7 @@ class DeviceProperties:
 
 @dataclass(frozen=True)
 class Device:
-    """Where a shard computes, and with which type."""
+    """Where a shard computes, and with which dtype."""
 
     name: str
     compute_type: Literal["fp32", "bf16"]
@@ -113,7 +113,7 @@ class UnusableGpuError(RuntimeError):
 
 
 class BusError(RuntimeError):
-    """The cards of a participant cannot exchange values. The message names the usual cause and its remedy."""
+    """The GPUs of a participant cannot exchange values. The message names the usual cause and its remedy."""
 
 
 class DeviceMemoryError(RuntimeError):

@@ -18,7 +18,7 @@ def dropout_rates(config: Mapping[str, Any]) -> dict[str, float]:
         if _OTHER_PARTS.fullmatch(name):
             continue
         if isinstance(value, Mapping):
-            rates |= dropout_rates({str(key): one for key, one in value.items()})
+            rates |= dropout_rates({str(key): inner for key, inner in value.items()})
         elif _RATE.fullmatch(name) and type(value) in (int, float) and value > 0:
             rates[name] = float(value)
     return rates

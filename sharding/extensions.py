@@ -64,6 +64,6 @@ class Hook[T]:
 
 @cache
 def _modules(package: str, module: str) -> tuple[ModuleType, ...]:
-    folders = [f"{package}.{found.name}" for found in iter_modules(import_module(package).__path__) if found.ispkg]
+    folders = [f"{package}.{entry.name}" for entry in iter_modules(import_module(package).__path__) if entry.ispkg]
     listed = {name for folder in folders for name in getattr(import_module(folder), "HOOK_MODULES", ())}
     return tuple(import_module(f"{folder}.{module}") for folder in folders if f"{folder}.{module}" in listed)

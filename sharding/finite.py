@@ -1,4 +1,4 @@
-"""Testing the passes of a stage for NaN and infinite values. It needs no torch, so simulated engines use it too."""
+"""Detects NaN and infinite values in the passes of a stage. It needs no torch, so simulated engines use it too."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Place(StrEnum):
     LAYER = "layer"
     HEAD = "the head"
     LOSS = "the loss"
-    """A custom one."""
+    """A custom loss."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Origin:
 
     place: Place
     layer: int = -1
-    """Counted from 0 in the whole model, as in the names of parameters."""
+    """The layer's number, counted from 0 in the whole model, as in the names of parameters."""
     is_backward: bool = False
     rows: tuple[int, ...] = ()
     """The rows of the microbatch that have such a value; none if that is not known."""
@@ -52,7 +52,7 @@ def are_finite(arrays: Iterable[npt.NDArray[Any]]) -> bool:
 
 
 class FiniteGuard:
-    """What one rank has found in a pass.
+    """Tests the inputs and results of one rank's pass for values that are not finite.
 
     A bad input ends the pass before anything is accumulated, so the ranks have to agree on it. A bad result is only
     noted, and the pass goes on: the other ranks wait for this one in their collective calls.
@@ -68,8 +68,8 @@ class FiniteGuard:
         self.has_bad_result = False
         """Whether this rank has computed something that is not finite in its last pass."""
         self.origin: Origin | None = None
-        """Where it has, if that pass was traced."""
-        self.tracing: Callable[[Callable[[Origin], None]], AbstractContextManager[None]] = lambda found: nullcontext()
+        """Where the first such value arose, if that pass was traced."""
+        self.tracing: Callable[[Callable[[Origin], None]], AbstractContextManager[None]] = lambda report: nullcontext()
         """Traces a pass; see `NotFiniteTracer`."""
 
     @contextmanager

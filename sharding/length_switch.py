@@ -1,4 +1,7 @@
-"""Finds the length beyond which a model gives all positions of a text other frequencies. Does not import torch."""
+"""Finds the text length beyond which a model changes the rotary frequencies of all positions. No torch.
+
+Dynamic NTK and LongRoPE do that. Keys that were cached for a shorter text are then no longer valid.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,15 @@ class LengthSwitch:
 def length_switch(config: Mapping[str, Any]) -> LengthSwitch | None:
     """Return the first switch of the model with this config.json, if it has any."""
     text = config["text_config"] if isinstance(config.get("text_config"), Mapping) else config
-    return min(_switches(text), key=lambda one: one.length, default=None)
+    return min(_switches(text), key=lambda switch: switch.length, default=None)
 
 
 def _switches(config: Mapping[str, Any]) -> Iterator[LengthSwitch]:
-    given = config.get("rope_scaling") or config.get("rope_parameters")
+    scaling = config.get("rope_scaling") or config.get("rope_parameters")
     longest = config.get("max_position_embeddings")
-    for rotary in (given, *given.values()) if isinstance(given, Mapping) else ():  # kinds of layers may differ
+    if not isinstance(scaling, Mapping):
+        return
+    for rotary in (scaling, *scaling.values()):  # kinds of layers may differ
         if not isinstance(rotary, Mapping):
             continue
         kind = str(rotary.get("rope_type") or rotary.get("type"))

@@ -23,10 +23,10 @@ def allowed_cores(cgroups: Path | None = None) -> int:
     """Return the logical cores that this process may use. `cgroups` is their mount point, if not the usual one."""
     allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     for folder in _folders("cpu", cgroups or CGROUPS):
-        found = _numbers(folder / "cpu.max")
-        found = found or _numbers(folder / "cpu.cfs_quota_us") + _numbers(folder / "cpu.cfs_period_us")
-        if len(found) == 2 and min(found) > 0:  # cgroup v1 writes -1 for no limit
-            quota, period = found
+        numbers = _numbers(folder / "cpu.max")
+        numbers = numbers or _numbers(folder / "cpu.cfs_quota_us") + _numbers(folder / "cpu.cfs_period_us")
+        if len(numbers) == 2 and min(numbers) > 0:  # cgroup v1 writes -1 for no limit
+            quota, period = numbers
             allowed = min(allowed, max(1, quota // period))
     return allowed
 

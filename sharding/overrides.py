@@ -16,7 +16,7 @@ def apply_overrides[Section](section: Section, names: Collection[str]) -> Sectio
     values = {}
     for override in config.overrides:
         if override.who in names:
-            given = {field.name: getattr(override, field.name) for field in dataclasses.fields(override)}
-            values.update({key: value for key, value in given.items() if key != "who" and value is not None})
+            settings = {field.name: getattr(override, field.name) for field in dataclasses.fields(override)}
+            values.update({key: value for key, value in settings.items() if key != "who" and value is not None})
     replaced: Section = dataclasses.replace(config, overrides=[], **values)
     return replaced

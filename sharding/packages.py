@@ -16,7 +16,7 @@ _TORCHAO_ENUMS = ("<enum 'KernelPreference'> is an Enum subclass", "<enum 'Scale
 
 
 def has_torchao() -> bool:
-    """Whether this machine can compute products in FP8."""
+    """Whether this machine can compute matmuls in FP8."""
     return importlib.util.find_spec("torchao") is not None
 
 

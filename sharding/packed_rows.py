@@ -1,4 +1,7 @@
-"""What the labels say besides the next tokens: where a row's texts begin, and whether it is distilled. No torch.
+"""Decodes the marks in a microbatch's labels: where a row's texts begin, and whether it is distilled. No torch.
+
+*Packing* puts several texts into one row, and attention must keep them apart. The marks are high bits of the labels.
+`~` is the bitwise complement, so a marked label is negative.
 
 A token that does not count in the loss is stored as `~id`. The first token of every text but the row's first is stored
 as `~(id | TEXT_START)`. Labels travel to all stages anyway, so packing needs no further tensor.
@@ -33,7 +36,7 @@ def text_lengths(labels_BT: npt.NDArray[Any], separator: int | None = None) -> T
     separator: the id that begins a document in the rows of plain text.
     """
     later_BT = labels_BT[:, :-1].astype(np.int64)  # the inputs from the second one on
-    starts_BT = later_BT < -TEXT_START
+    starts_BT = later_BT < -TEXT_START  # true of ~(id | TEXT_START) for every id
     if separator is not None:
         # A row with a label that does not count has conversations, whose turns may end with the same token.
         is_text_B1 = (labels_BT >= 0).all(1, keepdims=True)

@@ -1,4 +1,4 @@
-"""Lets a pass go on after a user's part has raised an exception.
+"""Lets a pass go on after a user's part, such as a custom block or loss, has raised an exception.
 
 If one rank left a pass early, the others would wait for it in their collective calls. So where NaN can stand for a
 part's result, the caller of the part notes the exception, and the shard reports it when the pass has ended.
@@ -17,7 +17,7 @@ _ENDS_RECOMPUTATION = "_StopRecomputationError"
 
 @dataclass
 class NotedError:
-    """Takes the first exception of a pass."""
+    """Holds the first exception that a user's part has raised in a pass."""
 
     allows_blocks: bool
     """Whether a block may be left early, too. That needs a block without collective calls."""
@@ -29,7 +29,7 @@ _noted: ContextVar[NotedError | None] = ContextVar("noted_error", default=None)
 
 @contextmanager
 def noting_errors(*, allows_blocks: bool) -> Iterator[NotedError]:
-    """Yield what gets the first exception that is noted in this thread meanwhile."""
+    """Collect exceptions of parts in this thread. The yielded object gets the first one that is noted."""
     noted = NotedError(allows_blocks)
     token = _noted.set(noted)
     try:

@@ -1,10 +1,11 @@
 """Finds a user's custom parts by name, and hashes their source without running any of it.
 
-A part was given to `tessera.register` by the program that has started this process, is an entry point of an installed
-package, or is in the working folder. A name alone imports nothing there; see `sharding.project_parts`.
+A *part* is a user's block, loss, codec, optimizer or schedule, and its *kind* says which. It is looked for in this
+order: among those that the starting program gave to `tessera.register`, among the entry points of installed packages,
+and in the working folder. A name alone imports nothing from that folder; see `sharding.project_parts`.
 
 A part imports torch, which a MeshActor never does. So the launcher asks each custom part once for its bytes and its
-state, and writes the answer into the config as plain values. MeshActors, the planner and the door read only those.
+state, and writes the answer into the config as plain values. MeshActors, planner and admission read only those.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class PartError(ValueError):
     """A custom part cannot be found or used. The message is one sentence for the user."""
 
     needs_traceback = True
-    """If a worker raises it, the user also gets the traceback, which leads into her code."""
+    """If a worker raises it, the user also gets the traceback, which leads into the part's code."""
 
 
 @dataclass(frozen=True)
@@ -151,12 +152,12 @@ def _in_project(kind: str, name: str) -> Part | None:
 
 
 def _installed(kind: str, name: str) -> Part | None:
-    found = {point.value: point for point in _entry_points(kind).select(name=name)}
-    if len(found) > 1:
-        raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(found)}. Remove one of them.")
-    if not found:
+    points = {point.value: point for point in _entry_points(kind).select(name=name)}
+    if len(points) > 1:
+        raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(points)}. Remove one of them.")
+    if not points:
         return None
-    (point,) = found.values()
+    (point,) = points.values()
     package = f" of {point.dist.name} {point.dist.version}" if point.dist else ""
     return Part(point.value + package, source_hash(point.module, point.attr or ""), point.load)
 

@@ -61,9 +61,9 @@ class ProjectPart:
             sys.path.append(str(self.root))  # last: the project's files must not hide a library
         _imported.setdefault(self.root, {}).update(files)
         importlib.invalidate_caches()
-        found = find_spec(self._top)
-        if found is not None and not files.keys() & {path.resolve() for path in package_files(found).values()}:
-            raise ImportError(f"Python has another module {self._top} ({found.origin}). Rename yours.")
+        spec = find_spec(self._top)
+        if spec is not None and not files.keys() & {path.resolve() for path in package_files(spec).values()}:
+            raise ImportError(f"Python has another module {self._top} ({spec.origin}). Rename yours.")
         wrote_bytecode = sys.dont_write_bytecode
         sys.dont_write_bytecode = True  # it would hide an edit of the same size within a second
         try:
@@ -125,7 +125,7 @@ def is_allowed(name: str, part: ProjectPart) -> bool:
 
 def package_files(spec: ModuleSpec) -> dict[str, Path]:
     """Return the Python files of a top-level package or module, by their places in it."""
-    folders = [Path(one) for one in spec.submodule_search_locations or ()]
+    folders = [Path(location) for location in spec.submodule_search_locations or ()]
     files = {path.relative_to(folder).as_posix(): path for folder in folders for path in folder.rglob("*.py")}
     # Editors make hidden copies.
     visible = {place: path for place, path in files.items() if "/." not in f"/{place}"}
@@ -162,9 +162,9 @@ def _entry_points(folder: Path) -> dict[str, dict[str, str]]:
 
 
 def _part_in(folder: Path, target: str) -> ProjectPart | None:
-    if (found := _TARGET.fullmatch(str(target))) is None:
+    if (named := _TARGET.fullmatch(str(target))) is None:
         return None
-    module, attribute = found.groups()
+    module, attribute = named.groups()
     roots = [root for root in (folder, folder / "src") if _file_of(root, module)]
     return ProjectPart(roots[0], module, attribute) if roots else None
 
@@ -208,5 +208,5 @@ def _forget_others(root: Path, files: Mapping[Path, bytes]) -> None:
 
 
 def _file_name(module: object) -> object:
-    """Read the attribute without `getattr`, on which a lazy module would import all its parts."""
+    """Return a module's `__file__`. It reads `__dict__`, since a lazy module imports all its parts on `getattr`."""
     return getattr(module, "__dict__", {}).get("__file__")

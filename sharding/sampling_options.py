@@ -53,11 +53,13 @@ class LocalOptions(SamplingOptions):
         if not 0 < self.top_p <= 1:
             raise ValueError(f"Top-p is {self.top_p:g}. It must be above 0 and at most 1.")
         for name, notes in declared().items():
-            for one in (note for note in notes if isinstance(note, Interval)):
-                least: Any = one.ge
-                most: Any = one.le or one.lt
-                if not least <= (value := getattr(self, name)) <= most or value == one.lt:
-                    raise ValueError(f"{name} is {value:g}. It must be from {least:g} to {most - bool(one.lt):,}.")
+            for interval in (note for note in notes if isinstance(note, Interval)):
+                least: Any = interval.ge
+                most: Any = interval.le or interval.lt
+                value = getattr(self, name)
+                if not least <= value <= most or value == interval.lt:
+                    highest = most - 1 if interval.lt else most
+                    raise ValueError(f"{name} is {value:g}. It must be from {least:g} to {highest:,}.")
         if not all(str(token).isdecimal() and abs(bias) <= MAX_BIAS for token, bias in self.logit_bias.items()):
             raise ValueError(f"logit_bias must have token ids, each with a number from -{MAX_BIAS} to {MAX_BIAS}.")
 
@@ -65,4 +67,4 @@ class LocalOptions(SamplingOptions):
 def declared() -> dict[str, tuple[Any, ...]]:
     """Return the range and the meaning of each option, by its name."""
     hints = get_type_hints(SamplingOptions, include_extras=True)
-    return {one.name: hints[one.name].__metadata__ for one in fields(SamplingOptions)}
+    return {option.name: hints[option.name].__metadata__ for option in fields(SamplingOptions)}

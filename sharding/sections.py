@@ -1,4 +1,4 @@
-"""Sections of the run config travel whole, to participants, the step protocol and the engine.
+"""Bundles the sections of the run config that travel whole to participants, the step protocol and the engine.
 
 So a new setting needs only its field, and the code that reads it.
 """
@@ -25,7 +25,7 @@ class Sections:
     local: LocalConfig = field(default_factory=LocalConfig)
     """The devices of one participant, with its overrides applied."""
     codec: CodecConfig = INT8
-    """A run always passes its own. The simulations' runs have slow links."""
+    """The default serves simulations, whose links are slow. A real run always passes its own codec."""
     averaging: AveragingConfig = field(default_factory=AveragingConfig)
 
     @property

@@ -46,7 +46,7 @@ class Sublayer:
 
 
 Sublayers = tuple[tuple[Sublayer, ...], ...]
-"""Those of each kind of layer."""
+"""The sublayers of each kind of layer."""
 
 
 def sublayers_text(sublayers: Sublayers) -> str:
@@ -57,14 +57,14 @@ def sublayers_text(sublayers: Sublayers) -> str:
 
 @lru_cache(maxsize=16)
 def parse_sublayers(text: str) -> Sublayers:
-    """Return what `sublayers_text` has made a text of. Raises ValueError."""
+    """Parse the result of `sublayers_text`. Raises ValueError."""
     try:
-        found: Sublayers = _adapter().validate_json(text)
+        sublayers: Sublayers = _adapter().validate_json(text)
     except ValueError:
         raise ValueError(
             "model.sublayers is written by Tessera when a run starts, and this one is damaged. Leave it out."
         ) from None
-    return found
+    return sublayers
 
 
 @lru_cache(maxsize=1)

@@ -135,10 +135,14 @@ class TrainSettings:
     def set_losses(self, validated: Sequence[float]) -> tuple[float, ...]:
         """Return the loss of each of a lesson's `scored_sets`, from those of a validation's microbatches."""
         sets = [validated[first :: self.scored_sets] for first in range(self.scored_sets)]
-        return tuple(sum(one) / len(one) for one in sets) if self.teaches and all(sets) else ()
+        return tuple(sum(losses) / len(losses) for losses in sets) if self.teaches and all(sets) else ()
 
     def without_leak(self, validated: Sequence[float]) -> list[float]:
-        """Return the microbatches' losses whose mean is the validation loss. That of a leak is better if it is high."""
+        """Return the microbatches' losses whose mean is the validation loss.
+
+        Leave out the set of similar questions. It measures whether a lesson *leaks* into other subjects, so a high loss
+        is better there.
+        """
         is_scored = self.teaches and self.similar_questions
         return [loss for at, loss in enumerate(validated) if not is_scored or at % self.scored_sets < SCORED_SETS]
 
@@ -199,8 +203,8 @@ class TrainConfig(EarlierSteps, SizesFromData, TrainSettings):
     @property
     def validation_choice(self) -> tuple[int, int, int]:
         """The `validation_microbatches`, `microbatch_size` and `seed` that choose the samples of a validation."""
-        if found := re.fullmatch(r"(\d+)x(\d+)@(-?\d+)", self.earlier_validation):
-            microbatches, size, seed = map(int, found.groups())
+        if earlier := re.fullmatch(r"(\d+)x(\d+)@(-?\d+)", self.earlier_validation):
+            microbatches, size, seed = map(int, earlier.groups())
             # Otherwise somebody has changed the validation since the resume.
             if self.validation_microbatches == -(-microbatches * size // self.microbatch_size):
                 return microbatches, size, seed

@@ -60,6 +60,7 @@ def _rows_differ(block: nn.Module, x_BTD: Tensor) -> bool:
 
 
 def _sees_length(block: nn.Module, x_1TD: Tensor) -> bool:
+    """Whether the outputs for the first tokens change when padding or further tokens follow."""
     tokens = x_1TD.shape[1]
     kept = min(tokens, FEWEST_TOKENS) // 2
     try:
@@ -105,23 +106,25 @@ class _DrawWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 def check_buffers(block: nn.Module, model: ModelConfig, tokens: int, layer: int) -> str:
-    """Build the block again with other parameters. No checkpoint has its buffers, so they must stay the same."""
+    """Check that the buffers stay the same when the block is built with other parameters. No checkpoint has them."""
 
     def shift(parameter: Tensor) -> None:
         if not parameter.is_meta:
             parameter.data.add_(1)
 
     def shift_all(owner: nn.Module, name: str, module: nn.Module | None) -> None:
-        for parameter in module.parameters() if module is not None and owner is not module else ():
+        if module is None or owner is module:
+            return
+        for parameter in module.parameters():
             shift(parameter)
 
     if not (wanted := dict(block.named_buffers())):
         return ""
     shifted = on_new_parameters(lambda owner, name, parameter: shift(parameter))
     with seeded(layer), with_stand_ins(), shifted, register_module_module_registration_hook(shift_all):
-        found = dict(new_block(model, layer).named_buffers())
+        rebuilt = dict(new_block(model, layer).named_buffers())
     for name, buffer in wanted.items():
-        if not torch.allclose(buffer.float(), found[name].float(), equal_nan=True):
+        if not torch.allclose(buffer.float(), rebuilt[name].float(), equal_nan=True):
             return (
                 f"computes its buffer {name} from initial weights, and no checkpoint has buffers. Make it a parameter."
             )

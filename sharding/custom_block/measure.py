@@ -1,5 +1,9 @@
 """Measures a custom block on the meta device, and refuses one that replicas could not compute alike.
 
+A *custom block* is a user's module that replaces the decoder block. The driver calls `measured` before any participant
+builds it. The sizes, FLOPs and activation bytes go into the config, for the processes that never import the user's
+code.
+
 Legend: B batch, T tokens, D hidden size.
 """
 
@@ -34,9 +38,9 @@ from sharding.pretrained.names import is_adapter
 
 aten = torch.ops.aten
 PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.mv: 0, aten.addmm: 1, aten.baddbmm: 1, aten.addmv: 1}
-"""Matrix product -> the place of its first factor among its arguments."""
+"""Matmul operator -> the index of its first factor among its arguments."""
 STAND_IN = 0.01
-"""The value of all weights and products on the CPU."""
+"""The value of all weights and matmul results on the CPU."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -104,15 +108,18 @@ def _why_not_exported(part: Part, kinds: list[BlockKind]) -> str:
 def _measured_layer(
     model: ModelConfig, layer: int, seq_len: int, different: int, earlier: list[_Layer], trains: bool
 ) -> _Layer:
-    """`different` layers are measured in all. One with the parameters of an earlier one is taken to cost the same."""
+    """Measure one layer's block and run its trials. Raises PartError.
+
+    `different` layers are measured in all. A layer with the shapes of an `earlier` one is assumed to cost the same.
+    """
     with torch.device("meta"):
         block = new_block(model, layer)
     shapes = parameter_shapes_of(block)
-    if not shapes or not all(one.requires_grad and one.numel() for one in block.parameters()):
+    if not shapes or not all(weight.requires_grad and weight.numel() for weight in block.parameters()):
         raise PartError(
             f"The block {model.block!r} needs parameters, and all of them are trained: make frozen ones buffers."
         )
-    alike = next((one for one in earlier if one.kind.shapes == shapes), None)
+    alike = next((other for other in earlier if other.kind.shapes == shapes), None)
     costs = None
     if alike is not None:
         with contextlib.suppress(PartError):  # a whole sequence may work, or else says the same
@@ -129,12 +136,15 @@ def _measured_layer(
         trials.check(partial(check_buffers, layer=layer))
     is_tokenwise = trials.is_tokenwise()
     attentions = [module for module in block.modules() if isinstance(module, Attention)]
-    width = sum(one.num_kv_heads * one.head_size for one in attentions) if is_tokenwise else model.hidden_size
+    width = model.hidden_size
+    if is_tokenwise:
+        width = sum(attention.num_kv_heads * attention.head_size for attention in attentions)
     kind = BlockKind(shapes, costs.plain, bool(attentions), is_tokenwise, 2 * width, costs.is_random)
     return _Layer(kind, costs, is_tokenwise or trials.takes_any_length())
 
 
 def _first_pass(model: ModelConfig, layer: int, tokens: int) -> _Pass:
+    """Measure a forward pass on the meta device, or on the CPU if the block needs real values."""
     with torch.device("meta"):
         block = new_block(model, layer)
     try:
@@ -150,7 +160,7 @@ def _first_pass(model: ModelConfig, layer: int, tokens: int) -> _Pass:
 def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> _Pass:
     """Measure a block's forward pass on the CPU.
 
-    Each weight is one repeated value and no product is computed, so any size fits.
+    Each weight is one repeated value and no matmul is computed, so any size fits.
     """
 
     def stand_in(tensor: Tensor) -> Tensor:
@@ -158,7 +168,7 @@ def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> _
 
     block._apply(stand_in)  # type: ignore[no-untyped-call]
     for module in block.modules():  # a block may write to them, which is refused later
-        module._buffers.update({name: one.clone() for name, one in module.named_buffers(recurse=False)})
+        module._buffers.update({name: buffer.clone() for name, buffer in module.named_buffers(recurse=False)})
     try:
         return _forward(block, model, tokens, "cpu")
     except PartError:
@@ -172,7 +182,7 @@ def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> 
     """Measure the forward pass of one sequence. The block is of no further use."""
     x_BTD = torch.ones(1, tokens, model.hidden_size, device=device, requires_grad=True)
     state = [*block.parameters(), *block.buffers()]
-    versions = [one._version for one in state]
+    versions = [tensor._version for tensor in state]
     kept = list[Tensor]()
 
     def keep(tensor: Tensor) -> Tensor:
@@ -189,19 +199,21 @@ def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> 
             y_BTD = block(x_BTD, **further)
     name = f"The block {model.block!r}"
     if not isinstance(y_BTD, Tensor) or y_BTD.shape != x_BTD.shape:
-        found = list(y_BTD.shape) if isinstance(y_BTD, Tensor) else f"a {type(y_BTD).__name__}"
-        raise PartError(f"{name} must return one tensor of its input's shape {list(x_BTD.shape)}, but returns {found}.")
+        returned = list(y_BTD.shape) if isinstance(y_BTD, Tensor) else f"a {type(y_BTD).__name__}"
+        raise PartError(
+            f"{name} must return one tensor of its input's shape {list(x_BTD.shape)}, but returns {returned}."
+        )
     after = [*block.parameters(), *block.buffers()]
-    if list(map(id, after)) != list(map(id, state)) or [one._version for one in after] != versions:
+    if list(map(id, after)) != list(map(id, state)) or [tensor._version for tensor in after] != versions:
         raise PartError(f"{name} changes a buffer in its forward pass, as batch norm does, so replicas would differ.")
-    storages = {one.untyped_storage()._cdata: one.untyped_storage().nbytes() for one in kept}
-    for one in state:
-        storages.pop(one.untyped_storage()._cdata, None)
+    storages = {tensor.untyped_storage()._cdata: tensor.untyped_storage().nbytes() for tensor in kept}
+    for tensor in state:
+        storages.pop(tensor.untyped_storage()._cdata, None)
     return _Pass(operations.flops, sum(storages.values()), plain.found(), operations.is_random)
 
 
 class _Operations(TorchDispatchMode):
-    """Counts the FLOPs of matrix products and convolutions, as `sharding.plan.flops` does, and skips the products."""
+    """Counts the FLOPs of matmuls and convolutions, as `sharding.plan.flops` does, and skips the matmuls."""
 
     def __init__(self, plain: PlainLayers) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -235,21 +247,21 @@ class _FusedAttention(TorchFunctionMode):
     ) -> Any:
         if func is not nn.functional.scaled_dot_product_attention:
             return func(*args, **(kwargs or {}))
-        given = dict(zip(("query", "key", "value", "attn_mask", "dropout_p", "is_causal"), args, strict=False))
-        given |= kwargs or {}
-        query = given["query"]
-        key = given["key"]
-        value = given["value"]
+        arguments = dict(zip(("query", "key", "value", "attn_mask", "dropout_p", "is_causal"), args, strict=False))
+        arguments |= kwargs or {}
+        query = arguments["query"]
+        key = arguments["key"]
+        value = arguments["value"]
         queries = query.shape[-2]
         keys = key.shape[-2]
-        pairs = queries * (keys + 1) // 2 if given.get("is_causal") else queries * keys
+        pairs = queries * (keys + 1) // 2 if arguments.get("is_causal") else queries * keys
         self._operations.flops += 2 * query.shape[:-2].numel() * pairs * (query.shape[-1] + value.shape[-1])
-        self._operations.is_random |= bool(given.get("dropout_p"))
+        self._operations.is_random |= bool(arguments.get("dropout_p"))
         return _Attended.apply(query, key, value)
 
 
 class _Attended(torch.autograd.Function):
-    """Keeps what fused attention keeps."""
+    """Stands in for fused attention: saves the same tensors for the backward pass, and computes nothing."""
 
     @staticmethod
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:

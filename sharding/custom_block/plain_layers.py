@@ -54,11 +54,16 @@ def _shapes(module: nn.Module) -> dict[str, torch.Size]:
 
 
 class PlainLayers:
-    """Watches one forward pass of a block, whose layers it changes for that."""
+    """Watches one forward pass of a block, to find which layers' parameters are used only inside those layers.
+
+    It wraps methods of the block's layers for that, and does not restore them.
+    """
 
     def __init__(self, block: nn.Module) -> None:
         modules = list(block.modules())
-        holders = Counter(id(held) for one in modules for held in (*one._modules.values(), *one._parameters.values()))
+        holders = Counter(
+            id(held) for owner in modules for held in (*owner._modules.values(), *owner._parameters.values())
+        )
         self._candidates: dict[str, LayerType] = {}
         self._owners: dict[int, str] = {}
         """The id of a parameter -> the name of its layer."""
@@ -84,7 +89,7 @@ class PlainLayers:
             self._inside = None
 
     def note(self, operands: Iterable[object]) -> None:
-        """Take the arguments of one of torch's operations."""
+        """Record an operation's operands. A layer is not plain if one of its parameters is used outside of it."""
         for operand in operands:
             if (owner := self._owners.get(id(operand), self._inside)) != self._inside and owner is not None:
                 self._reached_into.add(_family(owner))
@@ -95,5 +100,8 @@ class PlainLayers:
 
 
 def _family(name: str) -> str:
-    """One pass uses only some experts. What the block does to those, it will do to the others in their list."""
+    """Return a layer's name without its numbers, so that all experts of one list count together.
+
+    One pass uses only some experts. What the block does to those, it will do to the others.
+    """
     return re.sub(r"\d+", "", name)

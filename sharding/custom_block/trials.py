@@ -40,10 +40,10 @@ class BlockTrials:
     """The trials of one layer's block.
 
     Args:
-        model: of the run.
+        model: the run's model.
         layer: the block's index.
         size: its number of parameters.
-        flops: those of its forward pass for one token.
+        flops: the FLOPs of its forward pass for one token.
         seq_len: the tokens of the run's sequences.
         tried_layers: the number of layers that share the time for trials.
     """
@@ -82,14 +82,14 @@ class BlockTrials:
         return self.first_result(_takes_fewer_tokens) is not False
 
     def is_tokenwise(self) -> bool:
-        """Whether tokens meet only in its `Attention` layers. Without proof at the run's length, they do not."""
+        """Whether tokens mix only in its `Attention` layers. False unless shown at the run's sequence length."""
         if not self.first_result(_is_tokenwise):
             return False
         is_cheap = self._tokens == self._seq_len
         return is_cheap or bool(self._first_of(_is_tokenwise, [self._narrow, *self._whole], [self._seq_len]))
 
     def first_result[T](self, trial: Callable[[nn.Module, ModelConfig, int], T]) -> T | None:
-        """Call a trial with a block, its settings and a number of tokens: the cheapest that work. None if none do."""
+        """Run a trial on the cheapest copy of the block and length that work. Return its result, or None if none do."""
         models = [self._narrow, *self._whole] if self._is_large else self._whole
         return self._first_of(trial, models, sorted({self._tokens, self._seq_len}))
 
@@ -108,7 +108,7 @@ class BlockTrials:
 
 
 def _randomized(block: nn.Module) -> nn.Module:
-    """Its own initial values may hide what it does: many blocks begin with a gate or a projection of zeros."""
+    """Give a block random parameters. Its own may hide what it does: many begin with a gate or projection of zeros."""
     for parameter in block.parameters():
         if parameter.ndim < 2:
             nn.init.uniform_(parameter, 0.5, 1.0)

@@ -19,25 +19,25 @@ GPU_FLOPS: Final = {
     "L40S": 362e12,
     "L4": 121e12,
 }
-"""Words in a GPU's name -> FLOP/s of dense bf16 matrix products, from NVIDIA's data sheets (half of the numbers there
-that assume sparsity). The first match counts. The speed of other devices and types is measured."""
+"""Words in a GPU's name -> FLOP/s of dense bf16 matmuls, from NVIDIA's data sheets (half of the numbers there
+that assume sparsity). The first match counts. The speed of other devices and dtypes is measured."""
 MATRIX: Final = {"cpu": 384, "cuda": 4096}
-"""Size of the square matrices whose product is measured: milliseconds, and large enough for full speed."""
+"""Size of the square matrices for the measurement: a matmul takes milliseconds, but reaches full speed."""
 REPEATS = 3
 
 
 def peak_flops(device: str, dtype: torch.dtype) -> float:
-    """Return the FLOP/s that a device reaches at most in matrix products of this type."""
+    """Return the FLOP/s that a device reaches at most in matmuls of this dtype."""
     if device != "cpu" and dtype is torch.bfloat16:
         words = set(re.split(r"\W+", accelerator(device).properties().name))
         known = next((flops for name, flops in GPU_FLOPS.items() if words.issuperset(name.split())), None)
-        if known is not None and "MIG" not in words:  # a slice has the name of its whole card
+        if known is not None and "MIG" not in words:  # a slice has the name of its whole GPU
             return known
     return _measured_flops(device, dtype)
 
 
 def _measured_flops(device: str, dtype: torch.dtype) -> float:
-    """Return the speed of the fastest of some matrix products: others may use the processor, too."""
+    """Time some matmuls and return the FLOP/s of the fastest, because other programs may use the device, too."""
     size = MATRIX["cpu" if device == "cpu" else "cuda"]
     matrix = torch.ones(size, size, dtype=dtype, device=device)
     fastest = float("inf")
@@ -49,7 +49,7 @@ def _measured_flops(device: str, dtype: torch.dtype) -> float:
         synchronize(device)
         seconds = time.perf_counter() - began
         used = time.thread_time() - used
-        if device == "cpu" and torch.get_num_threads() == 1 and used > 0:  # without the waits for a processor
+        if device == "cpu" and torch.get_num_threads() == 1 and used > 0:  # without the waits for a CPU
             seconds = min(seconds, used)
         fastest = min(fastest, seconds)
     return 2 * size**3 / fastest

@@ -11,7 +11,7 @@ import pynvml
 
 SLICE_PREFIX = "MIG-"
 BRIDGE_LINKS = 4
-"""The NVLinks of a bridge between two workstation cards. A server's cards have more."""
+"""The NVLinks of a bridge between two workstation GPUs. A server's GPUs have more."""
 
 
 @dataclass(frozen=True)
@@ -22,14 +22,14 @@ class Card:
     uuid: str
     capability: tuple[int, int]
     free_bytes: int | None
-    """The free memory; None for a card that shares the machine's memory."""
+    """The free memory; None for a GPU that shares the machine's memory."""
     has_nvlink: bool = False
     """Whether it has more active links than a bridge."""
 
 
 @dataclass(frozen=True)
 class Driver:
-    """The driver and all its cards."""
+    """The driver and all its GPUs."""
 
     version: str
     cuda: tuple[int, int]
@@ -39,7 +39,7 @@ class Driver:
     """The MIG slices that CUDA_VISIBLE_DEVICES names, as Slurm does. Each has that word as its `uuid`."""
 
     def visible_cards(self) -> tuple[Card, ...]:
-        """Return the cards that CUDA_VISIBLE_DEVICES leaves to this process; the driver itself ignores it."""
+        """Return the GPUs that CUDA_VISIBLE_DEVICES leaves to this process; the driver itself ignores it."""
         if (listed := os.environ.get("CUDA_VISIBLE_DEVICES")) is None:
             return self.cards
         cards = list(self.cards)
@@ -49,7 +49,7 @@ class Driver:
         by_word |= {card.uuid: card for card in self.slices}
         visible = []
         for word in map(str.strip, listed.split(",")):
-            card = by_word.get(word) or next((one for one in cards if word and one.uuid.startswith(word)), None)
+            card = by_word.get(word) or next((gpu for gpu in cards if word and gpu.uuid.startswith(word)), None)
             if card is None:  # CUDA ignores the rest, too
                 break
             visible.append(card)
@@ -74,7 +74,7 @@ def find_driver() -> Driver | None:
 def _card(index: int) -> Card:
     handle = pynvml.nvmlDeviceGetHandleByIndex(index)
     free = _free_bytes(handle)
-    with suppress(pynvml.NVMLError):  # most cards cannot be divided
+    with suppress(pynvml.NVMLError):  # most GPUs cannot be divided
         if pynvml.nvmlDeviceGetMigMode(handle)[0] == pynvml.NVML_DEVICE_MIG_ENABLE:
             free = _free_in_first_slice(handle)
     major, minor = pynvml.nvmlDeviceGetCudaComputeCapability(handle)
@@ -85,7 +85,7 @@ def _card(index: int) -> Card:
 def _active_links(handle: Any) -> int:
     active = 0
     for link in range(pynvml.NVML_NVLINK_MAX_LINKS):
-        with suppress(pynvml.NVMLError):  # the card has no such link
+        with suppress(pynvml.NVMLError):  # the GPU has no such link
             active += pynvml.nvmlDeviceGetNvLinkState(handle, link) == pynvml.NVML_FEATURE_ENABLED
     return active
 
@@ -98,7 +98,7 @@ def _free_bytes(handle: Any) -> int | None:
 
 
 def _free_in_first_slice(handle: Any) -> int | None:
-    """A process that names a divided card, or none, computes on the first slice that it may use."""
+    """Return the free bytes of the first usable MIG slice, where a process computes unless it names a slice."""
     for index in range(pynvml.nvmlDeviceGetMaxMigDeviceCount(handle)):
         with suppress(pynvml.NVMLError):  # there is no slice at this index, or it is another container's
             return _free_bytes(pynvml.nvmlDeviceGetMigDeviceHandleByIndex(handle, index))
@@ -106,7 +106,7 @@ def _free_in_first_slice(handle: Any) -> int | None:
 
 
 def _named_slices(cards: tuple[Card, ...]) -> tuple[Card, ...]:
-    """The driver's list has only whole cards, so each slice is looked up by its name."""
+    """Look up the MIG slices that CUDA_VISIBLE_DEVICES names, since the driver lists only whole GPUs."""
     slices = []
     for word in map(str.strip, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")):
         if word.startswith(SLICE_PREFIX) and cards:
@@ -118,7 +118,7 @@ def _named_slices(cards: tuple[Card, ...]) -> tuple[Card, ...]:
 def _slice(word: str, cards: tuple[Card, ...]) -> Card:
     handle = pynvml.nvmlDeviceGetHandleByUUID(word)
     capability = max(card.capability for card in cards)
-    with suppress(pynvml.NVMLError):  # only the whole card tells its capability
+    with suppress(pynvml.NVMLError):  # only the whole GPU tells its capability
         whole = pynvml.nvmlDeviceGetDeviceHandleFromMigDeviceHandle(handle)
         major, minor = pynvml.nvmlDeviceGetCudaComputeCapability(whole)
         capability = (major, minor)
@@ -126,7 +126,7 @@ def _slice(word: str, cards: tuple[Card, ...]) -> Card:
 
 
 def fitting_build(driver: Driver) -> str:
-    """Return the build of torch for this driver and all its cards; empty if there is none. As scripts/_venv.sh."""
+    """Return the build of torch for this driver and all its GPUs; empty if there is none. As scripts/_venv.sh."""
     version = int(driver.version.partition(".")[0])
     oldest, newest = (pick((card.capability for card in driver.cards), default=(0, 0)) for pick in (min, max))
     if version >= 580 and oldest >= (7, 5):

@@ -83,6 +83,7 @@ class Stopwatch:
         return before
 
     def _count_reached(self) -> None:
+        """Add the time between each two consecutive marks that the device has passed to their activity."""
         while len(self._marks) > 1 and self._marks[1][0].query():
             began, activity = self._marks.popleft()
             if activity is not None:

@@ -23,11 +23,11 @@ class SamplingRule:
     min_p: float = 0.0
     """A token needs this share of the likeliest one's probability (Nguyen et al., arXiv 2407.01082)."""
     frequency_penalty: float = 0.0
-    """It is subtracted from a token's logit for each time that the answer has the token."""
+    """The penalty that is subtracted from a token's logit for each time that the answer has the token."""
     presence_penalty: float = 0.0
     """The penalty that is subtracted once if the answer has the token."""
     repetition_penalty: float = 1.0
-    """It divides the positive logits of the tokens in prompt and answer, and multiplies the negative ones."""
+    """A factor that divides the positive logits of tokens in prompt and answer, and multiplies the negative ones."""
     repetition_window: int = 0
     """`repetition_penalty` looks at this many of the last tokens, and with 0 at all."""
     bias: tuple[tuple[int, float], ...] = ()

@@ -52,9 +52,9 @@ def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions
     if not logits_RV.is_cpu and accelerator(logits_RV.device).has_float64:
         return chosen_together(logits_RV.float(), rules, positions)
     size = logits_RV.shape[1]
-    given = zip(rules, positions, strict=True)
-    # All noise is made first, because the passes over a row push the generator's code out of the processor's cache.
-    noises = [None if _is_greedy(rule) else _noise(rule.seed, position, size) for rule, position in given]
+    draws = zip(rules, positions, strict=True)
+    # All noise is made first, because the passes over a row push the generator's code out of the CPU's cache.
+    noises = [None if _is_greedy(rule) else _noise(rule.seed, position, size) for rule, position in draws]
     rows = zip(logits_RV.detach().float().cpu().numpy(), rules, noises, strict=True)
     odds = torch.zeros(0 if all(map(_is_greedy, rules)) else size + -size % GROUP)
     return torch.tensor([_chosen_alone(*row, odds) for row in rows], dtype=torch.int64, device=logits_RV.device)
@@ -80,10 +80,11 @@ def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions:
         noise = on_device(np.stack([_noise(rules[row].seed, positions[row], size) for row in drawn], 1), device)
         rows = on_device(np.array(drawn), device)
         rules = [rules[row] for row in drawn]
-        settings = [(1 / min(one.temperature, 1e30), one.min_p, one.top_p, 0 < one.top_k < size) for one in rules]
+        settings = [(1 / min(rule.temperature, 1e30), rule.min_p, rule.top_p, 0 < rule.top_k < size) for rule in rules]
         factor_R1, least_R1, top_p_R1, has_top_k_R1 = on_device(np.array(settings, np.float32), device).chunk(4, 1)
         odds_RV = logits_RV[rows].sub_(highest_R[rows, None]).mul_(factor_R1).exp_()
         odds_RV = functional.pad(odds_RV, (0, -size % GROUP))
+        # Raise each row's lowest allowed odds from min-p to those of the last token that top-k and top-p keep.
         if any(rule.top_k or rule.top_p < 1 for rule in rules):
             counts = np.array([[min(rule.top_k or size, size)] for rule in rules])
             sorted_RC = odds_RV.topk(int(counts.max())).values
@@ -98,13 +99,14 @@ def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions:
 
 
 def _draw_rows(odds_RV: Tensor, noise: Tensor) -> Tensor:
+    """Draw a token for each row: first a group, then an id in it. The largest odds / exponential noise wins."""
     group_R1 = odds_RV.view(len(noise), -1, GROUP).sum(2).div_(noise[:, GROUP:]).argmax(1, keepdim=True)
     ids_RS = group_R1 * GROUP + torch.arange(GROUP, device=odds_RV.device)
     return ids_RS.gather(1, odds_RV.gather(1, ids_RS).div_(noise[:, :GROUP]).argmax(1, keepdim=True))
 
 
 def _chosen_alone(logits_V: Array, rule: SamplingRule, noise: Array | None, odds: Tensor) -> int:
-    """Choose the same on a CPU, with as few passes over the row as its values allow. `odds` is memory to work in."""
+    """Choose one row's token on a CPU, as `chosen_together` would, but in few passes. `odds` is scratch memory."""
     token = int(logits_V.argmax())
     size = len(logits_V)
     if not math.isfinite(highest := float(logits_V[token])):
