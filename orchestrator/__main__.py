@@ -12,14 +12,14 @@ from orchestrator.environment.installation.import_path import HiddenPackageError
 
 OLDEST_PYTHON = (3, 14)
 YOUNG_OBJECTS = 50_000
-"""Garbage is collected after this many new objects. With Python's default, it is searched all through the imports."""
+"""Garbage is collected after this many new objects. With Python's default, collections run all through the imports."""
 
 
 def skip_last_collection() -> None:
-    """Spare the exit its search for garbage, which takes a second or more once torch is loaded.
+    """Skip the garbage collection at exit, which takes a second or more once torch is loaded.
 
-    Triton's bindings would then list what is left of them as leaks, in 27 lines, and have no switch for that. They
-    write to the file descriptor, after Python has ended, so that is closed to them.
+    Triton's bindings would then report their remaining objects as leaks, in 27 lines, and have no switch for that. They
+    write to stderr's file descriptor after Python has ended, so it is redirected to /dev/null.
     """
     gc.freeze()
     if "triton" in sys.modules:

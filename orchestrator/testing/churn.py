@@ -1,4 +1,7 @@
-"""Scheduled joins and leaves in a world, as `ScheduledChurn` brings them about on Ray."""
+"""Performs a config's scheduled joins and leaves in a simulated world (`world.py`).
+
+`WorldMonitor` calls `perform_due` as virtual time passes. On Ray, `ScheduledChurn` does the same.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class WorldChurn:
 
     Args:
         world: has the run's founders.
-        config: of the run.
+        config: the run's config.
         report: called with each event for the user.
     """
 
@@ -29,7 +32,7 @@ class WorldChurn:
         self._config = config
         self._report = report
         self._homes = {home.name: home for home in world.homes.values()}
-        """By the names of the schedule, in which those that join are newcomer-1, newcomer-2 and so on."""
+        """The homes by their names in the schedule, where joiners are newcomer-1, newcomer-2 and so on."""
         self._newcomers = 0
         self._training_since: float | None = None
         self.waiting = churn_schedule(config)
@@ -52,7 +55,7 @@ class WorldChurn:
                 self.calm_at = max(self.calm_at, now)
 
     def _perform(self, event: ChurnEvent) -> bool:
-        """Return False if its participant is not there."""
+        """Carry out one join, removal or leave. Return False, for a later retry, if its participant is not there."""
         if event.action is ChurnAction.JOIN:
             self._join(spare=event.participant == SPARE)
             return True

@@ -1,4 +1,9 @@
-"""Does what `orchestrator/run/driver.py` does for a simulation, with a world in place of Ray."""
+"""Drives a run in virtual time, as `orchestrator/run/driver.py` drives one on Ray.
+
+`tessera.testing` calls `run`. `VirtualDriver` starts the participants in a simulated *world* (`world.py`) inside this
+process, with the real engine. `WorldMonitor` then advances the clock in small steps, injects the scheduled faults, and
+forwards the participants' reports to the telemetry until the run ends.
+"""
 
 from __future__ import annotations
 
@@ -57,11 +62,11 @@ from orchestrator.testing.world import VirtualWorld
 
 POLL_S = 0.25
 STATUS_S = 1.0
-"""The time between two looks at the state of the mesh, and at the requests to trustees."""
+"""The time between two polls of the mesh's status, and of the requests to trustees."""
 END_GRACE_S = 10.0
 """Once one participant has finished, the others have this long to say so."""
 SAVE_GRACE_S = 300.0
-"""The same when the run stops, since others may still write a last checkpoint."""
+"""The grace period when the run is stopped. It is longer, since others may still write a last checkpoint."""
 ENDED = (RunPhase.FINISHED, RunPhase.STOPPED)
 
 
@@ -100,7 +105,7 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
 
 
 class VirtualDriver:
-    """Has the telemetry of a run, whose clock is that of its world, and launches the run."""
+    """Launches a run in a world, and owns its telemetry, which uses the world's clock."""
 
     def __init__(
         self, config: RunConfig, command_line: str, console: Console, seed: int, sites: Sequence[SharedSite] = ()
@@ -241,7 +246,7 @@ class WorldMonitor:
         return "finished"
 
     def _advance(self) -> None:
-        """Let a moment pass, and take the news."""
+        """Advance virtual time by `POLL_S`, poll all participants, and perform the stops and churn that are due."""
         world = self._world
         world.kernel.run(world.now + POLL_S)
         if world.errors:
@@ -277,7 +282,7 @@ class WorldMonitor:
         self._telemetry.report(event, event.participant)
 
     def _poll(self, home: Home) -> None:
-        """Take the news of a participant. Raises RunFailedError if it says that the run has failed."""
+        """Collect a participant's new commits, decisions and events. Raises RunFailedError if the run has failed."""
         polled = self._polled.setdefault(home.peer, _Polled())
         telemetry = self._telemetry
         runtime = home.runtime
@@ -324,6 +329,7 @@ class WorldMonitor:
                 home.inside(partial(home.runtime.stop, reason, save=True))
 
     def _has_ended(self) -> bool:
+        """Whether one participant has ended, and the others have either followed or used up their grace period."""
         phases = {polled.phase for polled in self._polled.values() if not polled.is_lost}
         if phases.isdisjoint(ENDED):
             return False

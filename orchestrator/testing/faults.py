@@ -1,4 +1,7 @@
-"""Faults of worlds, and the vocabulary of their kinds.
+"""Defines the faults that can happen in a simulated world (`world.py`), such as kills and partitions.
+
+`ScheduledFaults` translates a user's schedule into them, and tracks which have happened. `injection.py` carries them
+out.
 
 Kinds that users can schedule have the same names there (`actors.interface.fault_schedule`).
 """
@@ -92,7 +95,10 @@ class ScheduledFaults:
         return any((number, target) not in self._happened for target in self.faults[number].hit(self._places()))
 
     def strike(self, number: int, place: Place, now: float, *, leads: bool) -> list[WorldFault]:
-        """What a fault of the schedule does to a participant; empty if it has happened, or is not meant for it."""
+        """Mark a scheduled fault as done for a participant, and return the world faults to carry out.
+
+        The result is empty if it has happened already, or is not meant for this participant.
+        """
         fault = self.faults[number]
         name = place[0]
         named = fault.means(*place)
@@ -112,7 +118,10 @@ class ScheduledFaults:
 
 
 def _kinds(fault: Fault) -> list[str]:
-    """A frozen participant is a frozen process with frozen shards, which freeze first: later it does not reach them."""
+    """Return the kinds of world faults that a scheduled fault consists of.
+
+    To freeze a participant, its shards are frozen first, because a frozen process no longer reaches them.
+    """
     if fault.part is FaultTarget.SHARD:
         return [f"{fault.what}-shard"]
     both = fault.what is FaultKind.FREEZE and fault.part is FaultTarget.PARTICIPANT

@@ -1,4 +1,7 @@
-"""How rows that are made while a run trains reach the participants of a world. An extension makes them."""
+"""The interface by which rows that are produced during a run reach the participants of a simulated world.
+
+`WorldMonitor` polls a `Feed`. With a live source, an extension supplies it through `LIVE_FEED`.
+"""
 
 from __future__ import annotations
 

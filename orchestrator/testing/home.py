@@ -1,4 +1,8 @@
-"""One simulated home: a machine with a disk, and the participant's current process."""
+"""Simulates one participant's machine, called a *home*: its disk, and the process that currently runs on it.
+
+A `VirtualWorld` has one home for each participant. Faults kill, pause and restart the process, while the home and its
+disk stay. `start` runs the real `ParticipantRuntime` as such a process, on an event loop in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ class Home:
     dies_after: int = 0
     """The process dies after this many effects of one event, if the event has more; 0: it does not."""
     dies_then: Callable[[], None] | None = None
-    """Called after that death."""
+    """Called after the death that `dies_after` causes."""
     event: int = -1
     """Number of the world's event that had the last effect."""
     done: int = 0

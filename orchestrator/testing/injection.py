@@ -1,4 +1,8 @@
-"""Lets faults happen to the participants of a world, and plays a user's schedule of them."""
+"""Injects faults into the participants of a simulated world (`world.py`).
+
+`begin` carries out one fault at once. `RuntimeSchedule` watches the participants' effects and the clock, and triggers
+each fault of a user's schedule at its step and phase, or at its second.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from orchestrator.testing.home import Home
 from orchestrator.testing.world import VirtualWorld
 
 RETRY_S = 0.25
-"""A fault at a second waits for a target that is down, and looks for it at this interval."""
+"""A timed fault whose target is down is retried at this interval."""
 
 
 def begin(world: VirtualWorld, fault: WorldFault) -> None:
@@ -69,7 +73,8 @@ def _partition(world: VirtualWorld, who: list[Home], fault: WorldFault) -> None:
     peers = [home.peer for home in who]
     rest = [peer for peer in world.homes if peer not in peers]
     if fault.kind == "pair":
-        peers, rest = peers[:1], peers[1:]
+        rest = peers[1:]
+        peers = peers[:1]
     number = world.network.partition(peers, rest, both=fault.kind != "one-way")
     world.changed()
 
@@ -85,7 +90,7 @@ class RuntimeSchedule:
     """Lets the faults of a user's schedule happen at their phase of a step or their second, as `Injector` does.
 
     Args:
-        world: whose `watch` is taken.
+        world: its `watch` callback is replaced by this object's.
         faults: the schedule.
         report: called with each fault as it happens.
     """

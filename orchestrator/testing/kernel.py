@@ -1,4 +1,8 @@
-"""The virtual clock: a heap of scheduled calls, and one seeded source of randomness."""
+"""The virtual clock: a heap of scheduled calls, and one seeded source of randomness.
+
+Everything in a simulated world happens as a call that `Kernel.run` makes. Time jumps from one call to the next, so
+waiting costs nothing, and the same seed replays the same run.
+"""
 
 from __future__ import annotations
 

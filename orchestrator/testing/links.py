@@ -1,4 +1,8 @@
-"""The section `emulate` and shared sites as links and speeds of a world, and how long a commit may then take."""
+"""Sets the link speeds and compute speeds of a simulated world (`world.py`) from a run's config.
+
+The section `emulate` gives each participant's delay, bandwidth and tokens per second. A *shared site* puts several
+participants behind one connection. `patience_s` derives how long a commit may take before the run counts as stuck.
+"""
 
 from __future__ import annotations
 
@@ -95,13 +99,18 @@ def _bytes_per_s(mbps: float) -> float:
 
 
 def patience_s(specs: Sequence[ParticipantSpec], sites: Sequence[SharedSite] = ()) -> float:
-    """Return the time without a commit after which a run is stuck: as if the slowest one did everything alone."""
+    """Return the time without a commit after which a run counts as stuck.
+
+    It assumes the worst: the slowest participant computes every stage of every microbatch, over the slowest link.
+    """
     spec = specs[0]
     train = spec.train
-    rates = [rate for one in specs for rate in (one.emulate.up_mbps, one.emulate.down_mbps) if rate]
+    rates = [
+        rate for participant in specs for rate in (participant.emulate.up_mbps, participant.emulate.down_mbps) if rate
+    ]
     rates += [rate / len(site.participants) for site in sites for rate in (site.up_mbps, site.down_mbps) if rate]
     bytes_per_s = min(rates, default=math.inf) * BYTES_PER_MBIT
-    delay_s = max(one.emulate.delay_ms + one.emulate.jitter_ms for one in specs) / 1000
+    delay_s = max(participant.emulate.delay_ms + participant.emulate.jitter_ms for participant in specs) / 1000
     boundary_bytes = 2 * 4 * train.microbatch_size * train.seq_len * spec.model.hidden_size  # both ways, in fp32
     stage_s = max(map(_microbatch_s, specs)) + boundary_bytes / bytes_per_s + 2 * delay_s
     microbatches = spec.averaging.interval * train.num_microbatches + train.validation_microbatches

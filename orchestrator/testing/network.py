@@ -1,4 +1,7 @@
-"""The network between nodes: delay, jitter, loss, duplicates, reordering, bandwidth, and partitions.
+"""Simulates the network between nodes: delay, jitter, loss, duplicates, reordering, bandwidth, and partitions.
+
+For each message, the simulated world asks `Network` when it arrives. Gossip travels as datagrams (`arrivals`), which
+can be lost. Other messages take reliable, ordered links (`ordered_arrival`, `transfer`).
 
 A `Site` is a home or a lab. Every byte between two sites takes the uplink of one and the downlink of the other, which
 all machines of a site share. Bulk messages (`Network.transfer`) share each link evenly by connection, as TCP does.
@@ -111,6 +114,7 @@ class Link:
         return self._served_at
 
     def _advance(self) -> None:
+        """Bring the count of served bytes up to the present."""
         seconds = self._kernel.now - self._served_at
         if seconds > 0:
             self._served_at = self._kernel.now
@@ -122,12 +126,13 @@ class Link:
         return self._served_at + (self._passing[0][0] - self._served) * len(self._passing) / self._rate
 
     def _arm(self) -> None:
-        """A link has one wake-up, which moves only if it would come too late."""
+        """Schedule a wake-up for the end of the next message, unless an earlier one is scheduled already."""
         if self._passing and (end := self._next_end()) < self._wake_at:
             self._wake_at = end
             self._kernel.at(end, self._wake, end)
 
     def _wake(self, armed: float) -> None:
+        """Complete the messages that have ended. Ignore a wake-up that an earlier one has replaced."""
         if armed != self._wake_at:
             return
         self._advance()
@@ -171,7 +176,7 @@ class _Connection:
     began: float = 0.0
     links_awaited: int = 0
     pieces: int = 0
-    """How many it has begun."""
+    """The number of pieces that it has begun."""
 
 
 class Network:
@@ -179,7 +184,7 @@ class Network:
 
     Args:
         rng: the world's randomness.
-        quality: of all links that `set_pair` does not change.
+        quality: that of all links that `set_pair` does not change.
         kernel: the world's clock, which sites need.
     """
 
@@ -192,7 +197,7 @@ class Network:
         self._inside: dict[str, tuple[Link, Link]] = {}
         """Node -> its uplink and its downlink within its site."""
         self._connections: dict[tuple[str, str, bool], _Connection] = {}
-        """Those that have messages."""
+        """The connections that have messages."""
         self._sending: Counter[str] = Counter()
         """Node -> how many of its connections have ordinary messages."""
         self._giving_way: defaultdict[str, list[tuple[_Connection, int]]] = defaultdict(list)
@@ -261,7 +266,9 @@ class Network:
 
     def blocked(self, sender: str, receiver: str) -> bool:
         """Whether a partition separates a sender from a receiver."""
-        return bool(self._partitions) and any(one.blocks(sender, receiver) for one in self._partitions.values())
+        return bool(self._partitions) and any(
+            partition.blocks(sender, receiver) for partition in self._partitions.values()
+        )
 
     def arrivals(self, now: float, sender: str, receiver: str, nbytes: int = 0) -> tuple[float, ...]:
         """Times at which a datagram arrives: one, none or two."""
@@ -288,7 +295,7 @@ class Network:
     ) -> float | None:
         """When a message arrives over a reliable, ordered link, which repeats lost ones. None in a partition.
 
-        Urgent messages have a connection of their own. They take their share of a line, but do not wait for others.
+        Urgent messages have a connection of their own. They use bandwidth, but do not wait for others.
         On the links of sites, every message that is sent this way goes first: bulk messages need `transfer`.
         """
         if self.blocked(sender, receiver):
@@ -357,6 +364,7 @@ class Network:
         self._next_piece(connection)
 
     def _next_piece(self, connection: _Connection) -> None:
+        """Begin a message's next piece. A background one waits up to `MAX_WAIT_S` for the sender's other messages."""
         if connection.is_background and self._sending[connection.sender]:
             self._giving_way[connection.sender].append((connection, connection.pieces))
             self._kernel.after(MAX_WAIT_S, self._begin_piece, connection, connection.pieces)
@@ -364,7 +372,7 @@ class Network:
             self._begin_piece(connection, connection.pieces)
 
     def _begin_piece(self, connection: _Connection, number: int) -> None:
-        if number != connection.pieces or not connection.messages:
+        if number != connection.pieces or not connection.messages:  # this piece has begun already, or was dropped
             return
         connection.pieces += 1
         nbytes = min(connection.left, _BACKGROUND_PIECE) if connection.is_background else connection.left
@@ -420,7 +428,7 @@ class Network:
             queued_s = self._queue(now, sender, nbytes / thin_rate)
             at += min(nbytes / thin_rate if urgent else queued_s, recovers_at - now)
         while quality.loss and self._rng.random() < quality.loss:
-            at += 2 * quality.delay_s + 0.2
+            at += 2 * quality.delay_s + 0.2  # each loss costs a round trip and a retransmission timeout
         at = max(at, self._ordered.get((sender, receiver, urgent), 0.0))
         self._ordered[sender, receiver, urgent] = at
         return at

@@ -30,7 +30,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
 
     Args:
         kernel: the world's clock.
-        name: of the process, for messages.
+        name: the process's name, for messages.
     """
 
     def __init__(self, kernel: Kernel, name: str) -> None:
@@ -149,7 +149,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         return task
 
     def run_in_executor(self, executor: object, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Run it now. The future has its result."""
+        """Run the function at once, and return a future with its result."""
         future: asyncio.Future[T] = self.create_future()
         try:
             future.set_result(func(*args))

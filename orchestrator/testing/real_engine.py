@@ -1,4 +1,4 @@
-"""The product's engine for the shards of a world."""
+"""Builds the real `StageEngine` for a simulated participant, so that a run in virtual time really trains."""
 
 from __future__ import annotations
 

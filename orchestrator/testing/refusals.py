@@ -1,4 +1,8 @@
-"""The settings that need processes, Ray or the time of day, which a run in virtual time does not have."""
+"""Refuses the settings that need processes, Ray or the time of day, which a run in virtual time does not have.
+
+The virtual driver calls these checks before it starts. Several ranks in one participant are not refused: they are
+reduced to one, and the user is told.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,13 @@ LIMITS = ("up_mbps", "gb_per_day", "hours", "compute_share")
 
 
 def check_settings(config: RunConfig) -> None:
-    """Raise ConfigError for a setting that cannot be played. The config need not be resolved."""
+    """Raise ConfigError for a setting that cannot be simulated. The config need not be resolved."""
     for setting, what in _unplayable(config):
         raise _refusal(setting, what)
 
 
 def check_faults(config: RunConfig) -> None:
-    """Raise ConfigError for a fault that cannot be played. The config is resolved."""
+    """Raise ConfigError for a fault that cannot be simulated. The config is resolved."""
     for fault in fault_schedule(config):
         if DRIVER in fault.who:
             raise _refusal(f"`{fault}`", "harm the driver, which is the calling process")

@@ -1,4 +1,8 @@
-"""Real signatures from seeded keys. Trustees and `tessera export` check them, and know nothing of worlds."""
+"""Gives simulated participants real Ed25519 signatures, from keys that the world's seed determines.
+
+The cheaper `StubCrypto` is not enough where trustees or `tessera export` check the signatures, since they know nothing
+of simulations.
+"""
 
 from __future__ import annotations
 

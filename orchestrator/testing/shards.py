@@ -1,4 +1,8 @@
-"""The shards of a simulated participant: an engine in this process, whose operations take virtual time."""
+"""The shards of a simulated participant: an engine in this process, whose operations take virtual time.
+
+`SimulatedShards` stands in for the ShardActors. It queues each operation for a simulated duration, and then calls the
+real `Shard` code. Faults can kill, pause or slow it down.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ class SimulatedShards:
     Args:
         spec: the participant.
         on_lost: called with a sentence when the device died.
-        rng: of the world.
+        rng: the source of random durations.
         compute_s: time for a microbatch, forward and backward.
         engine: makes the engine from the spec and a seed.
         on_error: called with what the engine raises, before the participant learns of it.
@@ -151,7 +155,7 @@ class SimulatedShards:
         self._slow_until = self._loop.time() + seconds
 
     def release(self) -> None:
-        """Close it; there is no process to keep."""
+        """Close the shards. There is no process to keep."""
         self.close()
 
     def close(self) -> None:
@@ -242,12 +246,15 @@ class SimulatedShards:
     # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
 
     def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
-        """The real engine's tensors share its memory, and the next update may come before they are written."""
+        """Return the inventory and copies of a part's tensors for a checkpoint.
+
+        They are copied because they share the engine's memory, and the next update may come before they are written.
+        """
         state = self.engine.checkpoint_state
         averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
         inventory = saved_inventory(state, averages=averages, moments=operation.moments)
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
-        return inventory, iter([(one, _copied(values)) for one, values in state.named_state(names)])
+        return inventory, iter([(piece, _copied(values)) for piece, values in state.named_state(names)])
 
     async def _save_part(self, operation: effects.SavePart, drawn: Awaitable[tuple[Any, Any]]) -> Answer:
         timeline = operation.timeline

@@ -1,4 +1,7 @@
-"""Whole participants in virtual time: gossip mesh, step protocol, links, disks and shards together.
+"""Simulates whole participants in virtual time: gossip mesh, step protocol, links, disks and shards together.
+
+A *world* is one such simulation, inside a single process and thread. Each participant has a *home*: a simulated machine
+with a disk (`home.py`). Tests and `tessera.testing` start participants, inject faults, and advance the clock.
 
 Every participant is a real `ParticipantRuntime` with the product's mesh, executor, queues, acceptor state on disk and
 shard supervisor. Only the layers below are simulated: the clock, the network, certificates and computing times.
@@ -39,7 +42,7 @@ class SimulatedLinks:
     Args:
         now: returns the world's time.
         network: carries messages.
-        rng: of the world.
+        rng: the world's randomness.
         condition: returns the condition of a peer's process.
     """
 
@@ -91,7 +94,7 @@ class VirtualWorld:
 
     Args:
         seed: replays everything.
-        quality: of the network.
+        quality: the delay, loss and bandwidth of the network.
         compute_s: mean time of a microbatch at one stage.
         engine: makes a participant's engine, from its spec and a seed.
         crypto: signs for the participants.
@@ -232,7 +235,7 @@ class VirtualWorld:
         self._disturbed()
 
     def _ended(self, home: Home) -> None:
-        """The process ended by itself."""
+        """Record that a process has ended by itself, and never starts again."""
         if home.up:
             self._end(home, Condition.CRASHED)
             home.gone = True
@@ -273,7 +276,7 @@ class VirtualWorld:
             self.changed()
 
     def changed(self) -> None:
-        """The network changed: links review their state."""
+        """Tell the links that the network has changed, so that they review their state."""
         self._disturbed()
         self.hub.changed()
 
