@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from actors.shards.stage_weights import SourceWeights
+from actors.shards.source_weights import SourceWeights
 from actors.shards.storage.frozen_weights import WeightChunks
 from benchmarks.large.shapes import shape_of, write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving

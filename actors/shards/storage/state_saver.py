@@ -309,11 +309,11 @@ class StateSaver:
         self._engine.load_named_state(tensors() if self._rank == 0 else None)
 
 
-# A founder stores each round's average instead of its state, which is fifteen times as large at four bits.
-
-
 def store_round(folder: SnapshotFolder, snapshot: SaveSnapshot) -> StoredRound:
-    """Write the round of a snapshot. Raises OSError and DamagedError."""
+    """Write the round of a snapshot. Raises OSError and DamagedError.
+
+    A founder stores each round's average instead of its state, which is fifteen times as large at four bits.
+    """
     applied = snapshot.round
     assert applied is not None
     step = applied.before[1]

@@ -11,7 +11,7 @@ import pytest
 from huggingface_hub import constants, hf_hub_download
 
 from actors.interface.status import Event
-from actors.shards import stage_weights
+from actors.shards import source_weights
 from benchmarks.large.shapes import write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
 from orchestrator.environment.output.console import PlainConsole
@@ -120,7 +120,7 @@ def test_a_rate_limit_is_awaited_and_never_means_that_a_file_is_missing(model, s
 
 
 def test_a_participant_has_a_bar_while_it_downloads_and_quantises(model, monkeypatch):
-    monkeypatch.setattr(stage_weights, "BAR_S", 0)
+    monkeypatch.setattr(source_weights, "BAR_S", 0)
     spec = dataclasses.replace(base_spec(3, 1), model=dataclasses.replace(model, lora_rank=2, frozen="int8"))
     bars, console = WeightBars(), PlainConsole(file=io.StringIO(), width=80)
 
@@ -128,7 +128,7 @@ def test_a_participant_has_a_bar_while_it_downloads_and_quantises(model, monkeyp
         bars.take(Event.of(event, 0.0, "Ada"))
         console.print(*bars.lines())
 
-    stage_weights.SourceWeights(spec.serving(1), show, lambda: True).prepare()
+    source_weights.SourceWeights(spec.serving(1), show, lambda: True).prepare()
     assert all(f"Ada {work}  ━" in console.file.getvalue() for work in ("downloads", "quantises")) and not bars.lines()
 
 
