@@ -1,7 +1,8 @@
 """Keeps secrets out of the arguments of processes, which every account of a machine can read.
 
-A process's environment is private. So a command line is cut before its first secret, and the rest travels in a
-variable. This module is imported before anything slow.
+A process's environment is private. So a command line is cut before its first secret, and the rest travels in an
+environment variable. The usual secret is a *ticket*, the line of text with which a machine joins a run.
+`orchestrator/__main__.py` calls `hide_own_arguments` before it imports anything slow.
 """
 
 from __future__ import annotations
@@ -47,15 +48,18 @@ def reveal() -> None:
 
 
 def hide_own_arguments() -> None:
-    """Replace this process by one that shows no secret, unless it shows none. Python's own lists stay complete."""
+    """Re-execute this process with its secret arguments moved into the environment, if it has any.
+
+    In the new process, the same call restores `sys.argv` and `sys.orig_argv`.
+    """
     if HIDDEN in os.environ:
         reveal()
         return
     arguments = sys.argv[1:]
     visible, variables = conceal(arguments)
     if packed_tickets(" ".join(arguments)):  # mail may have broken it into pieces that look harmless
-        count = 2 if arguments[0] == "slurm" else 1
-        visible = visible[:count]
+        command_words = 2 if arguments[0] == "slurm" else 1  # only the command's name stays, such as `slurm join`
+        visible = visible[:command_words]
         variables = {HIDDEN: json.dumps(arguments[len(visible) :])}
     if variables and sys.orig_argv[-len(arguments) :] == arguments:  # else a program has made the arguments up
         program = [sys.executable, *sys.orig_argv[1 : -len(arguments)]]
@@ -65,9 +69,10 @@ def hide_own_arguments() -> None:
 def with_piped_tickets(arguments: Sequence[str]) -> list[str]:
     """Return the arguments with the tickets from standard input in place of `-`. Raises ValueError.
 
-    The pipe has no further use, so the terminal takes its place: a club's member answers questions there.
+    Afterwards, standard input is the terminal instead of the pipe, so that the command can still ask questions.
     """
-    if STANDARD_INPUT not in arguments or version_in(" ".join(arguments)) is not None:  # it may be a piece of one
+    # If the arguments have a ticket already, a `-` may be a piece of that ticket.
+    if STANDARD_INPUT not in arguments or version_in(" ".join(arguments)) is not None:
         return list(arguments)
     has_pipe = sys.stdin is not None and not sys.stdin.isatty()
     tickets = tickets_in(sys.stdin.buffer.read(MAX_PASTED)) if has_pipe else []
@@ -75,11 +80,12 @@ def with_piped_tickets(arguments: Sequence[str]) -> list[str]:
         raise ValueError("The standard input has no complete ticket. Paste the whole line, which begins with `echo`.")
     with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:  # a job or a service has none
         os.dup2(terminal.fileno(), sys.stdin.fileno())
-    sys.orig_argv[:] = _replaced(sys.orig_argv, tickets)  # from which the command starts itself again
+    sys.orig_argv[:] = _replaced(sys.orig_argv, tickets)  # the command restarts itself with these arguments
     return _replaced(arguments, tickets)
 
 
 def _replaced(arguments: Sequence[str], tickets: Sequence[str]) -> list[str]:
+    """Return the arguments with the tickets in place of the first `-`, and without `--ticket-file` before it."""
     if STANDARD_INPUT not in arguments:
         return list(arguments)
     place = arguments.index(STANDARD_INPUT)

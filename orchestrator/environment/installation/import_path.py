@@ -1,4 +1,7 @@
-"""Where Python finds Tessera's packages. Their names are common, so a user's folder may have the same ones."""
+"""Checks, at the start of a command, that Python finds Tessera's own packages.
+
+Their names are common, such as `checkpoint`, so a folder of the user's may hide one of them.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ def check_packages() -> None:
     """Raise HiddenPackageError if another package is found first under the name of one of ours."""
     for name in PACKAGES:
         spec = find_spec(name)
-        found = [*(spec.submodule_search_locations or ()), spec.origin] if spec else []
-        place = next((Path(one).resolve() for one in found if one), ROOT / name)
+        locations = [*(spec.submodule_search_locations or ()), spec.origin] if spec else []
+        place = next((Path(location).resolve() for location in locations if location), ROOT / name)
         if place != ROOT / name:
             raise HiddenPackageError(
                 f"{place} hides Tessera's own package `{name}`. Start from another folder, and without {place.parent} "

@@ -1,4 +1,8 @@
-"""The shell command that installs Tessera with uv, on a machine that has nothing."""
+"""Builds the shell command that installs Tessera on a machine that has nothing.
+
+An open run's public page shows it to those who want to join. The command installs uv if that is missing, chooses the
+CUDA build of torch that fits the machine's GPUs, and installs Tessera with `uv tool install`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 PYTHON = "3.14"
-"""uv takes it from the machine, or downloads it. Ray has no wheel for a later one."""
+"""The Python version to install with. uv downloads it if needed. Ray has no wheel for a later one."""
 GET_UV = (
     'export PATH="$HOME/.local/bin:$PATH"; command -v uv >/dev/null || curl -LsSf https://astral.sh/uv/install.sh | sh'
 )
@@ -20,8 +24,9 @@ CHOOSE_BUILD = (
     'END{if(d>=580&&o>=7.5)print "cu130";else if(d>=525&&o>=5&&n<10)print "cu126";'
     """else if(d>=570&&o>=7.5)print "cu128"}' 2>/dev/null)"""
 )
-"""The rule of `fitting_build`, from the driver and the oldest and newest card. uv's `auto` asks only for the driver,
-and so gives a GTX 10 a torch without kernels for it."""
+"""Sets `torch_build` by the rule of `sharding.measurement.nvidia.fitting_build`. In the awk program, `d` is the
+driver's version, and `o` and `n` are the compute capabilities of the oldest and the newest GPU. uv's `auto` considers
+only the driver, and so gives a GTX 10 a torch without kernels for it."""
 
 
 def install_command(source: str) -> str:
@@ -64,7 +69,7 @@ def _without_password(url: str) -> tuple[str, str]:
     if not f"{user}{password}".isprintable():
         raise ValueError("the password in the URL cannot have control characters")
     entry = shlex.quote(f"machine {parts.hostname} login {_netrc_word(user)} password {_netrc_word(password)}")
-    # The copy keeps the user's own logins, as for a mirror of PyPI.
+    # For a wheel, add the login to a temporary copy of .netrc, which keeps the user's own, as for a mirror of PyPI.
     write = f"""{{ cat "${{NETRC:-$HOME/.netrc}}" 2>/dev/null; printf '\\n%s\\n' {entry}; }} >"$logins\""""
     return plain, f"""logins=$(mktemp) || exit; trap 'rm -f "$logins"' EXIT; {write}; export NETRC="$logins\""""
 
@@ -75,6 +80,7 @@ def _netrc_word(text: str) -> str:
 
 
 def _url(source: str) -> str:
+    """Return a wheel or a git repository, given as a path or a URL, as a URL for uv. Raises ValueError."""
     url = re.sub(r"^([\w.-]+@[\w.-]+):/?", r"ssh://\1/", source)  # git's short form
     if "://" not in url:
         path = Path(url).expanduser().absolute()

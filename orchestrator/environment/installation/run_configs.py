@@ -1,4 +1,4 @@
-"""The run configs that come with Tessera."""
+"""Lists the example run configs that come with Tessera, and copies them into a folder for `tessera init`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from orchestrator.environment.installation.import_path import ROOT
 
 RUN_CONFIGS = ROOT / "cluster_configs" / "runs"
-"""An installation has them in the same place, next to the packages."""
+"""The folder of the configs. It lies next to the packages, in an installation as in the sources."""
 FACTS = RUN_CONFIGS / "facts.jsonl"
 """The conversations of finetune.yaml."""
 ORDINARY = RUN_CONFIGS / "ordinary.jsonl"
@@ -21,11 +21,11 @@ MIXED_CROWD = RUN_CONFIGS / "open_3b.participants.yml"
 LABS = RUN_CONFIGS / "labs.participants.yml"
 """The sites of labs.yaml."""
 CENTRES = RUN_CONFIGS / "centres.participants.yml"
-"""Those of centres.yaml."""
+"""The sites of centres.yaml."""
 EXPERTS = RUN_CONFIGS / "experts_30b.json"
 """The architecture of experts_30b.yaml."""
 EXPERTS_CLUSTER = RUN_CONFIGS / "experts_30b.participants.yml"
-"""Its nodes."""
+"""The nodes of experts_30b.yaml."""
 BATCH_SCRIPT = RUN_CONFIGS.parent / "slurm.sbatch"
 """The script with which Slurm runs Tessera."""
 USES = {
@@ -80,8 +80,8 @@ def write_run_configs(folder: Path) -> list[Path]:
     sources = [source for source in sources if source.exists()]  # a lab's wheel lacks the files that it has edited
     try:
         copies = {folder / source.name: _content(source, folder) for source in sources}
-        if other := [str(copy) for copy, content in copies.items() if copy.exists() and copy.read_bytes() != content]:
-            raise ValueError(f"Nothing was written, because {', '.join(other)} exists. Choose another folder.")
+        if taken := [str(copy) for copy, content in copies.items() if copy.exists() and copy.read_bytes() != content]:
+            raise ValueError(f"Nothing was written, because {', '.join(taken)} exists. Choose another folder.")
         folder.mkdir(parents=True, exist_ok=True)
         for copy, content in copies.items():
             if not copy.exists():

@@ -9,7 +9,7 @@ from rich.text import Text
 
 
 class PlainConsole(Console):
-    """Prints text as it is, since it has users' names, paths and commands. Styles come from `Text` and `style=`.
+    """Prints text verbatim, since it has users' names, paths and commands. Styles come from `Text` and `style=`.
 
     rich would take `[bold]` in a name for markup, replace `:100:` in an IPv6 address by an emoji, and break a command
     in two lines, which then cannot be pasted.

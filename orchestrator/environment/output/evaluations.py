@@ -35,7 +35,10 @@ class Figure:
 
 
 def _shown(value: float | None, stderr: float | None) -> str:
-    return "–" if value is None else f"{value:.4g}" + ("" if stderr is None else f" ± {stderr:.2g}")
+    """Format a value with its standard error, if it has one. A missing value is a dash."""
+    if value is None:
+        return "–"
+    return f"{value:.4g}" + ("" if stderr is None else f" ± {stderr:.2g}")
 
 
 def add_figures(folder: Path, figures: Iterable[Figure]) -> None:
@@ -45,13 +48,13 @@ def add_figures(folder: Path, figures: Iterable[Figure]) -> None:
 
 
 def read_figures(folder: Path) -> list[Figure]:
-    """Return the newest result of each measurement. A damaged line must not keep a report from being written."""
-    found = {}
+    """Return the newest result of each measurement. Skip damaged lines, so that the report can still be written."""
+    newest = {}
     with contextlib.suppress(OSError):
         lines = (folder / NAME).read_bytes().splitlines()
         reader = TypeAdapter(Figure)
         for line in lines:
             with contextlib.suppress(ValueError):
-                one = reader.validate_json(line)
-                found[one.step, one.task, one.size, one.metric] = one
-    return list(found.values())
+                figure = reader.validate_json(line)
+                newest[figure.step, figure.task, figure.size, figure.metric] = figure
+    return list(newest.values())

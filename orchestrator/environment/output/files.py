@@ -1,4 +1,8 @@
-"""Report files: JSON that every reader accepts, atomic replacement, and append-only journals."""
+"""Writes and reads the files of a run's report: JSON that every reader accepts, and append-only journals.
+
+A *journal* is a file with one JSON object per line, such as `metrics.jsonl`. Its writer tolerates a full disk and
+another process that appends to the same file. Its readers skip damaged lines.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from typing import Any
 from checkpoint.storage.atomic_file import atomic_write, fsync_handle
 
 MAX_PENDING_BYTES = 16 << 20
-"""Memory for lines of a journal while its disk is full. Later lines are left out; the totals still count them."""
+"""How much a journal buffers while its disk is full. Later lines are dropped; the run's totals still count them."""
 _CHECKED_BYTES = 4096
 
 
@@ -75,7 +79,7 @@ class Journal:
         self._descriptor = self._file.fileno()
         self._pending = bytearray()
         self.known = 0
-        """Bytes at the file's beginning that this process has written itself, or read with `news`."""
+        """The offset up to which this process knows every line, because it has written it or read it with `news`."""
         if end := self._file.seek(0, os.SEEK_END):
             self._file.seek(end - 1)
             if self._file.read(1) != b"\n":  # the last writer died while writing a line
@@ -96,17 +100,20 @@ class Journal:
                 self.known += written
 
     def sync(self) -> None:
-        """Make all lines outlast a power cut. Raises OSError."""
+        """Flush and fsync the journal, so that all lines outlast a power cut. Raises OSError."""
         self.flush()
         fsync_handle(self._descriptor, self.path.parent)
 
     @property
     def has_news(self) -> bool:
-        """Whether the file goes on beyond `known`. Raises OSError."""
+        """Whether the file has lines that this process has neither written nor read. Raises OSError."""
         return os.fstat(self._descriptor).st_size != self.known
 
     def news(self) -> Iterator[dict[str, Any]]:
-        """Yield the lines from the first one on that another process has written since the last call."""
+        """Yield the lines after `known`, and advance it.
+
+        The first of them is another process's. Lines that this process has appended after that one are included.
+        """
         if not self.has_news:
             return
         for _, end, line in placed_lines(self.path, self.known):
@@ -135,21 +142,24 @@ def _free_name(path: Path) -> Path:
 
 @dataclass(frozen=True)
 class JournalPrefix:
-    """The beginning of a journal up to some line. A cache names it, to notice that the journal was replaced or cut."""
+    """A fingerprint of a journal's first `end` bytes.
+
+    A cache that was built from those bytes stores it, to notice later that the journal was replaced or truncated.
+    """
 
     end: int = 0
     checksum: int = 0
-    """The CRC of its last bytes."""
+    """The CRC of the last `_CHECKED_BYTES` before `end`."""
 
     @staticmethod
     def of(path: Path, end: int) -> JournalPrefix:
-        """Return that of a file. Raises OSError."""
+        """Return the fingerprint of a file's first `end` bytes. Raises OSError."""
         with path.open("rb", buffering=0) as file:
             start = file.seek(max(0, end - _CHECKED_BYTES))
             return JournalPrefix(end, zlib.crc32(file.read(end - start)))
 
     def is_of(self, path: Path) -> bool:
-        """Whether a file still begins so. Raises OSError."""
+        """Whether a file's beginning still matches this fingerprint. Raises OSError."""
         return 0 <= self.end <= path.stat().st_size and self == JournalPrefix.of(path, self.end)
 
 

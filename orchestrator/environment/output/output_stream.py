@@ -1,4 +1,8 @@
-"""Standard output as a text stream that never raises, and never waits for its reader while a run trains."""
+"""Standard output as a text stream that never raises, and never waits for its reader while a run trains.
+
+A closed pipe, a full disk or a paused pager must not fail or stall a run. `standard_streams.py` therefore replaces
+`sys.stdout` and `sys.stderr` with an `OutputStream` each. A *handle* here is a file descriptor.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ _SIMILAR = str.maketrans({
     "✗": "x", "▲": "^", "◆": "*", "▁": "_", "▂": "_", "▃": ".", "▄": "-", "▅": "-", "▆": "=", "▇": "=",
     "“": '"', "”": '"', "‘": "'", "’": "'",
 })  # fmt: skip
-"""What the displays draw with, and what stands for it in ASCII."""
+"""ASCII substitutes for the symbols in Tessera's output, for encodings that lack them."""
 MAX_WAITING_WRITES = 2000
 """Writes that wait for a slow reader, each about a line or a redrawn display. Later ones are left out."""
 MAX_END_WAIT_S = 5.0
@@ -51,7 +55,7 @@ class OutputStream(io.TextIOBase):
 
     Args:
         stream: for example `sys.stdout`, which is None in a process that was started without it.
-        own_handle: write to the same place also after the handle of `stream` is redirected.
+        own_handle: duplicate the handle of `stream`, so that redirecting that handle later does not affect this one.
     """
 
     def __init__(self, stream: TextIO | None, *, own_handle: bool = False) -> None:
@@ -66,7 +70,7 @@ class OutputStream(io.TextIOBase):
         self._handle = handle if self._owned is None else self._owned
         """The handle of the stream; None for a stream in memory."""
         self._waiting: queue.Queue[bytes | None] | None = None
-        """What the thread has to write, once there is one. None ends it."""
+        """The queue of the background thread, while there is one. An item of None ends the thread."""
         self._thread: threading.Thread | None = None
 
     @property
@@ -89,7 +93,7 @@ class OutputStream(io.TextIOBase):
         return True
 
     def write(self, text: str) -> int:
-        """Write, or let the thread write."""
+        """Write the text, or queue it after `write_in_background`. If the queue is full, drop it."""
         data = encode(text, self._encoding)
         if self._waiting is None:
             self._write(data)
@@ -137,7 +141,7 @@ class OutputStream(io.TextIOBase):
             self._thread = self._waiting = None
 
     def close(self) -> None:
-        """Write what waits, and release this stream's handle. The other stream stays open."""
+        """Write the queued text, and release this stream's handle. The other stream stays open."""
         self.finish()
         if self._owned is not None and self._thread is None:
             os.close(self._owned)
@@ -146,7 +150,7 @@ class OutputStream(io.TextIOBase):
 
 
 def _handle(stream: TextIO | None) -> int | None:
-    """Return the handle of a stream, None if it has none. What was written to the stream before comes first."""
+    """Flush a stream, so that its earlier text comes first, and return its handle; None if it has none."""
     if stream is not None:
         with contextlib.suppress(OSError, ValueError):
             stream.flush()

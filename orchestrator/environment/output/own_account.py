@@ -1,4 +1,8 @@
-"""Keeps other accounts of this machine away from a server on loopback."""
+"""Tells a server on loopback whether a connection comes from the user who runs it.
+
+Every account of a machine can connect to loopback. So servers such as a run's live page look up who owns the client's
+socket: in the kernel's table on Linux, and elsewhere by searching this user's processes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ def is_own_account(client: Sequence[Any], server: Sequence[Any]) -> bool:
 
 
 def is_own_transport(transport: asyncio.BaseTransport | None) -> bool:
-    """Whether a connection that a server has accepted comes from a socket of this user. The system is asked once."""
+    """Whether a connection that a server has accepted comes from a socket of this user. The answer is cached."""
     if transport is None:
         return False
     if transport not in _KNOWN:
@@ -53,22 +57,24 @@ def _owner_on_linux(ends: tuple[Endpoint, Endpoint]) -> int | None:
         with contextlib.suppress(FileNotFoundError), Path("/proc/net", table).open() as lines:  # IPv6 may be off
             for row in (line.split() for line in lines if all(port in line for port in ports)):
                 uid, inode = int(row[7]), int(row[9])
-                if inode and tuple(map(_listed_endpoint, row[1:3])) == ends:  # a closed socket is listed as root's
+                # Columns 1 and 2 are the local and the remote end. Skip closed sockets (inode 0), listed as root's.
+                if inode and tuple(map(_listed_endpoint, row[1:3])) == ends:
                     return uid
     return None
 
 
 def _listed_endpoint(text: str) -> Endpoint:
-    """The table has an address as words of 32 bits, in the machine's byte order."""
+    """Parse a `host:port` of /proc/net/tcp: hexadecimal, the host as 32-bit words in the machine's byte order."""
     host, port = text.split(":")
     words = [int(host[start : start + 8], 16) for start in range(0, len(host), 8)]
     return _endpoint(struct.pack(f"={len(words)}I", *words), int(port, 16))
 
 
 def _is_in_own_process(ends: tuple[Endpoint, Endpoint]) -> bool:
+    """Whether a process of this user has the socket with these two ends."""
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
             connections = process.net_connections("tcp") if process.uids().effective == os.geteuid() else ()
-            if any(one.raddr and (_endpoint(*one.laddr), _endpoint(*one.raddr)) == ends for one in connections):
+            if any(tcp.raddr and (_endpoint(*tcp.laddr), _endpoint(*tcp.raddr)) == ends for tcp in connections):
                 return True
     return False

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from aiohttp import web
 
 _SILENT = logging.Logger("tessera.page.http", logging.CRITICAL)
-"""The logger for what aiohttp says of malformed requests. It would quote their headers, which may have a key."""
+"""Discards aiohttp's messages about malformed requests. They would quote headers, which may contain a key."""
 _IDLE_S = 75.0
 """A connection without a request is closed after this time."""
 _LAST_ANSWERS_S = 0.5
@@ -49,7 +49,8 @@ async def serving(app: web.Application, listener: socket.socket) -> AsyncIterato
         stack.push_async_callback(runner.cleanup)
         site = web.SockSite(runner, listener)
         await site.start()
-        # A connection that was accepted last reaches the runner a few turns of the loop later, and would stay open.
+        # On exit: stop accepting, sleep, clean up. The sleep lets a connection that was just accepted reach the runner,
+        # which takes a few turns of the loop. It would stay open otherwise.
         stack.push_async_callback(asyncio.sleep, 0.01)
         stack.push_async_callback(site.stop)
         yield

@@ -11,11 +11,12 @@ class Ranges:
 
     def __init__(self) -> None:
         self._edges: list[int] = []
-        """The first number of each range and the one after its last, in turn."""
+        """The half-open ranges in order: `[start, end, start, end, ...]`. A number is in the set if an odd count of
+        edges is at or below it."""
 
     @staticmethod
     def of(ranges: Iterable[tuple[int, int]]) -> Ranges:
-        """Return the set for what `ranges` has returned."""
+        """Rebuild a set from the result of `ranges()`."""
         numbers = Ranges()
         numbers._edges = [edge for first, last in ranges for edge in (first, last + 1)]
         return numbers
@@ -34,6 +35,7 @@ class Ranges:
             self._flip(number)
 
     def _flip(self, number: int) -> None:
+        """Add a number that is absent, or remove one that is present, by toggling the edges on both of its sides."""
         for edge in (number, number + 1):
             place = bisect_right(self._edges, edge)
             if place and self._edges[place - 1] == edge:

@@ -1,4 +1,9 @@
-"""The console of a command, and what happens to everything that others write to the same terminal."""
+"""Sets up a command's console and standard streams.
+
+`cli/main.py` runs every command inside `standard_console`, so that output which cannot be written never fails it.
+During a run, `others_write_to` sends the output of libraries and child processes to a log file, and only the console
+still reaches the terminal. A *handle* here is a file descriptor.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from orchestrator.environment.output.output_stream import OutputStream
 from sharding.pretrained.wrong_files import WrongFileError, read_small
 
 FILE_WIDTH = 200
-"""Columns of tables in files and pipes, which have no edge."""
+"""Columns of tables in files and pipes, which have no width of their own."""
 
 
 class TerminalConsole(PlainConsole):
@@ -72,7 +77,7 @@ def _console(output: OutputStream) -> Console:
 
 
 def write_in_background(console: Console) -> None:
-    """Let a run train on while nobody reads what it prints."""
+    """Let a thread write the console's output, so that a run trains on while nobody reads what it prints."""
     if isinstance(console.file, OutputStream):
         console.file.write_in_background()
 
@@ -125,7 +130,7 @@ MAX_INPUT = 64 << 20
 
 
 def standard_input() -> str:
-    """Return its text without the line end that `echo` and editors add. Raises ValueError."""
+    """Read all of standard input as text, without the final newline that `echo` and editors add. Raises ValueError."""
     try:
         text = read_small(sys.stdin.buffer, MAX_INPUT).decode("utf-8-sig", "replace") if sys.stdin else ""
     except WrongFileError as error:

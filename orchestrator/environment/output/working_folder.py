@@ -22,7 +22,7 @@ def restore_working_folder() -> None:
 
 
 def remember_working_folder() -> None:
-    """Note the present folder. A program may have left the one in which its shell has started it."""
+    """Store the working folder in PWD. The shell's value is out of date if the program has changed folders since."""
     restore_working_folder()
     with contextlib.suppress(FileNotFoundError):
         os.environ["PWD"] = os.getcwd()
@@ -40,5 +40,5 @@ def working_in(folder: Path) -> Iterator[None]:
 
 
 def _enter(folder: str) -> None:
-    with contextlib.suppress(OSError):  # it is not back yet
+    with contextlib.suppress(OSError):  # the folder may not have been recreated yet
         os.chdir(folder)
