@@ -1,4 +1,7 @@
-"""Lists the modules that declare commands, and loads those that this copy of Tessera has."""
+"""Lists the modules that declare commands, and loads those that this copy of Tessera has.
+
+`parser.py` builds the command line from their functions `declare` and `extend`.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ COMMAND_MODULES = (
     "orchestrator.open_run.commands.public_page",
     "orchestrator.planning.commands.plan",
 )
-"""In the order in which they declare. A command comes before the modules that add an action to it."""
+"""The modules declare their commands in this order. A command must come before any that adds a subcommand to it."""
 
 
 def offered_by_commands(name: str) -> list[Any]:
@@ -57,6 +60,6 @@ def offered_by_commands(name: str) -> list[Any]:
 
 @cache
 def _present() -> list[ModuleType]:
-    """An extension's folder may have been removed, and its commands with it."""
-    folders = {found.name for found in iter_modules([str(Path(__file__).parents[1])])}
+    """Import the command modules, except those of an extension whose folder has been removed."""
+    folders = {package.name for package in iter_modules([str(Path(__file__).parents[1])])}
     return [import_module(name) for name in COMMAND_MODULES if name.split(".")[1] in folders]

@@ -49,8 +49,10 @@ def complete_assignment(prefix: str, **_: object) -> list[str]:
     if key in _METHODS:
         return [f"{key}={name}" for name in known_names(_METHODS[key])]
     setting = user_settings().get(key)
-    values = setting.choices or (("true", "false") if setting.value_type is bool else ()) if setting else ()
-    if setting and setting.may_be_auto:
+    if not setting:
+        return []
+    values = setting.choices or (("true", "false") if setting.value_type is bool else ())
+    if setting.may_be_auto:
         values = (*values, "auto")
     return [f"{key}={value}" for value in values]
 
@@ -63,7 +65,7 @@ def complete_setting(**_: object) -> list[str]:
 
 
 def complete_run(**_: object) -> list[str]:
-    """Return the ids of the runs that have a note on this machine."""
+    """Return the ids of the runs whose drivers have left an `ActiveRun` file on this machine."""
     from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 
     return sorted({run.run_id for path in runs_folder().glob("*.json") if (run := ActiveRun.read(path))})

@@ -1,4 +1,8 @@
-"""The means with which a module declares a command, or adds to one that another module has declared."""
+"""Lets a module declare a command, or add to one that another module has declared.
+
+`parser.py` passes one `Commands` to the function `declare` of every command module, and then to each `extend`. An
+*action* is a subcommand of a command, such as `key` in `tessera trustee key`.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,9 @@ Handler = Callable[[argparse.Namespace, Console], int]
 For a user's mistake it raises ValueError or OSError, which the user sees as one sentence.
 """
 Wrapper = Callable[[argparse.Namespace, Console, Handler], int]
-"""Runs in place of a command's handler, which it gets. It calls that one for all cases but its own."""
+"""Replaces a command's handler. It gets the original handler, and calls it for every case that is not its own."""
 FinishParsing = Callable[[argparse.Namespace, list[str]], list[str]]
-"""What a command may set as its default `finish_parsing`, for rules that argparse cannot express.
+"""Applies rules that argparse cannot express. A command installs it with `set_defaults(finish_parsing=...)`.
 
 It gets the options and the arguments that argparse has left over, and returns those that it does not take itself.
 It raises `argparse.ArgumentTypeError` for a wrong combination.
@@ -82,7 +86,11 @@ class Commands:
 
 
 def parse_with(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> argparse.Namespace:
-    """Do what `parse_arguments` does, with the parser of the whole command line or of one command."""
+    """Parse arguments with the parser of the whole command line or of one command. Exit with code 2 if they are wrong.
+
+    Arguments that argparse leaves over go to the command's `finish_parsing`, and then to its settings, `options.set`.
+    So settings may come before, between and after options.
+    """
     options, rest = parser.parse_known_args(arguments)
     if "finish_parsing" in options:
         finish: FinishParsing = options.finish_parsing
@@ -108,6 +116,6 @@ def is_one_word(rest: list[str]) -> bool:
 def typed_options[Options: DataclassInstance](
     kind: type[Options], options: argparse.Namespace, **others: object
 ) -> Options:
-    """Return a dataclass whose fields are `others`, and else the options of the same names."""
+    """Build the dataclass `kind` from the options that are named like its fields. `others` add to and override them."""
     names = {field.name for field in dataclasses.fields(kind)}
     return kind(**{name: value for name, value in vars(options).items() if name in names} | others)

@@ -28,33 +28,34 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "_ARGCOMPLETE" in os.environ:  # set by a shell that asks for completions
         complete(argument_parser())
     hide_torchao_warnings()
-    given = list(sys.argv[1:] if arguments is None else arguments)
+    words = list(sys.argv[1:] if arguments is None else arguments)
     options = argparse.Namespace(paths=())
     with standard_console() as console:
         try:
-            if given[:3] == ["join", "tessera", "join"]:  # the page's whole command was pasted after a typed one
-                del given[1:3]
-            if given[:1] in (["join"], ["doctor"]):
-                given[1:] = with_clean_ticket(with_piped_tickets(given[1:]))
-            elif given[:2] == ["slurm", "join"]:
-                given[2:] = with_piped_tickets(with_clean_ticket(given[2:]))
-            elif packed_tickets(" ".join(given)):  # any other message would repeat it
+            # A ticket is the secret line with which a machine joins a run. Repair a pasted one before parsing.
+            if words[:3] == ["join", "tessera", "join"]:  # a whole command was pasted after a typed `tessera join`
+                del words[1:3]
+            if words[:1] in (["join"], ["doctor"]):
+                words[1:] = with_clean_ticket(with_piped_tickets(words[1:]))
+            elif words[:2] == ["slurm", "join"]:
+                words[2:] = with_piped_tickets(with_clean_ticket(words[2:]))
+            elif packed_tickets(" ".join(words)):  # any other error message would repeat the secret
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2
-            options = parse_arguments(given)
-            options.command_line = shlex.join(["tessera", *given])
+            options = parse_arguments(words)
+            options.command_line = shlex.join(["tessera", *words])
             replace_file_urls(options)
             handler: Handler = options.handler
             with part_permissions(options):
                 return handler(options, console)
         except Exception as error:
-            if (sentence := problem(error)) is None:
+            if (sentence := problem(error)) is None:  # a bug, not a user's mistake
                 raise
             from actors.interface.tracebacks import part_traceback
             from orchestrator.config.job_files import with_upload_hint  # the config's modules would slow down --help
 
-            if raised := part_traceback(error):
-                sys.stderr.write(f"{raised}\n")
+            if user_traceback := part_traceback(error):
+                sys.stderr.write(f"{user_traceback}\n")
             sys.stderr.write(f"tessera: {with_upload_hint(sentence, error, named_paths(options))}\n")
             return 2
         except KeyboardInterrupt:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from orchestrator.cli.declaring import Group
 
 _LEADING = ("train", "simulate", "status", "export")
-"""These come in the order in which they are used. All others are sorted by name."""
+"""The commands that are listed first, in the order in which one uses them. All others are sorted by name."""
 _PAGE_HEAD = """# Commands
 
 <!-- Made from the parser: python -m tests.docs.test_command_page -->
@@ -30,7 +30,9 @@ class OverviewFormatter(argparse.RawDescriptionHelpFormatter):
 
 def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
     """Return the parsers of the commands directly below a parser, by their names."""
-    return next((dict(one.choices) for one in parser._actions if isinstance(one, argparse._SubParsersAction)), {})
+    return next(
+        (dict(action.choices) for action in parser._actions if isinstance(action, argparse._SubParsersAction)), {}
+    )
 
 
 def grouped_help(parser: argparse.ArgumentParser) -> str:
@@ -65,8 +67,9 @@ def _grouped(parser: argparse.ArgumentParser) -> Iterator[tuple[Group, dict[str,
 
 
 def _rows(command: argparse.ArgumentParser) -> Iterator[str]:
-    arguments = [one for one in command._actions if one.dest != "help" and one.help != argparse.SUPPRESS]
-    call = " ".join([command.prog, *(_positional(one) for one in arguments if not one.option_strings)])
+    """Yield the Markdown table rows of a command and of its subcommands."""
+    arguments = [action for action in command._actions if action.dest != "help" and action.help != argparse.SUPPRESS]
+    call = " ".join([command.prog, *(_positional(action) for action in arguments if not action.option_strings)])
     cells = (f"`{call}`", command.description or "")
     yield "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
     for inner in subcommands(command).values():

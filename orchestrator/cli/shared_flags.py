@@ -1,4 +1,7 @@
-"""The flags that several commands have, and the readers of their values."""
+"""The flags that several commands share, and the functions that parse and apply their values.
+
+A *part* is custom code of the user's, such as a block or a codec, which a trained model may name.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +106,7 @@ def add_part_flags(command: argparse.ArgumentParser) -> None:
 
 
 def part_permissions(options: argparse.Namespace) -> contextlib.AbstractContextManager[None]:
-    """Return a block in which the flags of `add_part_flags` apply, if a command has them."""
+    """Return a context manager inside which the flags of `add_part_flags` apply, if the command has them."""
     if "allowed_parts" not in options:
         return contextlib.nullcontext()
     from orchestrator.artifacts.export.trained_parts import accepting_changed_parts
@@ -114,7 +117,7 @@ def part_permissions(options: argparse.Namespace) -> contextlib.AbstractContextM
 
 
 def above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
-    """Return a reader of numbers of this kind."""
+    """Return an argparse `type` that converts with `kind`, such as `int`, and accepts only positive numbers."""
 
     def number(text: str) -> float:
         if not 0 < (value := kind(text)) < 1e15:
@@ -125,6 +128,9 @@ def above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
 
 
 def mbit(text: str) -> str:
-    """Return the Mbit/s of a rate such as 10mbit, 10Mbps or 1 Gbit/s. Any other text is refused later, MB/s too."""
+    """Convert a rate such as 10mbit, 10Mbps or 1 Gbit/s to Mbit/s. Any other text, MB/s too, is refused later."""
     rate = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kmgKMG])(?:(?i:bits?(?:/s)?)|b(?:ps|/s))\s*", text)
-    return f"{float(rate[1]) * 1000.0 ** ('kmg'.index(rate[2].lower()) - 1):g}" if rate else text
+    if not rate:
+        return text
+    exponent = "kmg".index(rate[2].lower()) - 1  # -1 for kbit, 0 for Mbit, 1 for Gbit
+    return f"{float(rate[1]) * 1000.0**exponent:g}"

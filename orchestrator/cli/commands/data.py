@@ -92,15 +92,18 @@ def _show_samples(config: RunConfig, options: argparse.Namespace, console: Conso
     from orchestrator.run.preparation.resolve import resolve_data
 
     config = resolve_data(config, PlainConsole(stderr=True) if options.json else console)
-    # Packed rows do not see each other, and ordinary ones are not learned.
+    # Show the rows unpacked, since packed rows do not attend to each other anyway. Leave out `data.ordinary`, whose
+    # conversations only keep the model close to its base, and are not learned.
     source = OpenTokens(dataclasses.replace(config.data.unpacked(), ordinary=[]), config.train)()
-    found = source.description
-    count = 2 * config.train.pairs if found.has_pairs else found.train_windows
+    description = source.description
+    count = 2 * config.train.pairs if description.has_pairs else description.train_windows
     if options.validation:
-        count = 2 * config.train.held_out_pairs if found.has_pairs else found.validation_windows
-    if found.lesson is not None:  # it holds out little, and is scored on some of its own rows
+        count = 2 * config.train.held_out_pairs if description.has_pairs else description.validation_windows
+    # A lesson (`train.objective=teach`) holds out little, and is scored on some of its own rows.
+    if description.lesson is not None:
         count = config.train.microbatch_size if options.validation else count
-    count = min(count, (options.samples or SHOWN) * (1 + found.has_pairs))
+    rows_per_sample = 2 if description.has_pairs else 1  # a preference pair has two rows
+    count = min(count, (options.samples or SHOWN) * rows_per_sample)
     show_samples(source, range(count), console, held_out=options.validation, as_json=options.json)
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _FURTHER_CHECKS: Hook[Callable[[RunConfig], Iterable[Finding]]] = Hook(
     "orchestrator", "operate.hooks", "doctor_findings"
 )
-"""Checks the runs in which this machine has a place already."""
+"""Lets extensions check the runs that this machine has already joined."""
 
 
 def declare(commands: Commands) -> None:
@@ -60,7 +60,9 @@ def _doctor(options: argparse.Namespace, console: Console) -> int:
     from tessera.dry_run import check_preparation, print_settings
     from tessera.own_parts import prepared
 
-    if options.set and is_ticket(options.set[0]):  # as a wrong setting, its secret would be repeated in the error
+    # The tickets extension handles a ticket before this handler. Without the extension, refuse the ticket here:
+    # read as a setting, its secret would be repeated in the error message.
+    if options.set and is_ticket(options.set[0]):
         raise MissingExtensionError.needed_by("A ticket")
     config = read_config("doctor", options)
     if options.dry_run:

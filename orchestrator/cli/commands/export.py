@@ -1,4 +1,8 @@
-"""`tessera export` writes the model of a checkpoint as a folder for transformers."""
+"""`tessera export` writes the model of a checkpoint as a folder for transformers.
+
+A *sealed* checkpoint is encrypted, and opens only if enough of its *trustees*, who hold shares of its keys, approve. A
+`Consent` gathers their approvals before the export.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ def declare(commands: Commands) -> None:
 
 
 def _take_folder(options: argparse.Namespace, rest: list[str]) -> list[str]:
+    """Take FOLDER from the leftover arguments, where argparse puts it if it follows an option, and require it."""
     if not options.folder and is_one_word(rest):
         options.folder = rest[0]
         return []
@@ -113,12 +118,13 @@ def _export(options: argparse.Namespace, console: Console) -> int:
     for founder_of in _FOUNDER.all():
         consent.founder = founder_of(options.checkpoints) or consent.founder
     commit = consent.commit(options.checkpoints) if options.commit is None else options.commit
-    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that it cleans up
+    # Turn SIGTERM into SystemExit, so that an interrupted export cleans up.
+    previous_handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
-        with contextlib.suppress(RequestWritten):
+        with contextlib.suppress(RequestWritten):  # with --request, the command ends once that file is written
             with_saved_model(options.checkpoints, commit, options.base, export, notify, consent.keys)
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
     return 0
 
 
@@ -149,7 +155,12 @@ def _summary(saved: SavedModel, written: Exported, folder: Path, *, is_adapter: 
     from sharding.plan.frozen_sizes import ROUNDED
 
     model = saved.model
-    what = "adapter" if is_adapter else "merged model" if model.lora_rank else "model"
+    if is_adapter:
+        what = "adapter"
+    elif model.lora_rank:
+        what = "merged model"
+    else:
+        what = "model"
     yield (
         f"Wrote the {what} of step {saved.manifest.id.commit:,} to {folder}: {count(written.parameters)} "
         f"parameters in {written.dtype}, {size(written.nbytes)}."

@@ -112,7 +112,7 @@ def _with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     resolved = resolve_config(config)
     names = [name for name, _, _ in initial_participants(resolved)]
     churn = [*config.churn, *churn_from_trace(events, names, speed)]
-    # The start resolves the settings as they were given, to tell the user of those that it replaces.
+    # Keep only the run id of `resolved`. The run resolves the original settings itself, and reports those it replaces.
     return dataclasses.replace(config, run_id=resolved.run_id, churn=churn)
 
 

@@ -1,6 +1,7 @@
-"""The one PyTorch process with which the quickstart is compared. It also lets the peers' model write.
+"""Trains the quickstart's model a second time, in one plain PyTorch process, to compare the losses.
 
-It trains while the peers do, and the driver needs no torch.
+This child process trains while the run's participants do. Afterwards it loads their checkpoint and generates sample
+texts. It is a process of its own so that the driver needs no torch.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class PlainProcess:
 
 
 def _serve(config: RunConfig, connection: Connection) -> None:
+    """In the child process: train and send the losses, then wait for prompts and send the generated texts."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C is for the driver
     try:
         connection.send({} if config.averaging.has_local_steps else plain_losses(config, connection))
@@ -101,7 +103,7 @@ def plain_losses(config: RunConfig, driver: Connection | None = None) -> dict[in
     losses = {}
 
     def on_step(step: ReferenceStep) -> None:
-        if driver is not None and driver.poll():  # it sends nothing before it has the losses
+        if driver is not None and driver.poll():  # the driver sends nothing yet, so its end has closed
             raise EOFError
         if step.loss is not None:
             losses[step.step] = step.loss

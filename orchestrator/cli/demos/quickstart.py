@@ -1,4 +1,9 @@
-"""`tessera quickstart`: peers train through a kill and a join, and the result is compared with one process."""
+"""Runs `tessera quickstart`, and prints whether its claims have held.
+
+Several participants (*peers*) train a tiny model on this machine, while one is killed and another joins. A
+`PlainProcess` trains the same model alone. At the end, each *finding* is printed as a line with ✓ or ✗, such as whether
+the two losses agree within a fixed *bound*.
+"""
 
 from __future__ import annotations
 
@@ -41,26 +46,27 @@ def run_quickstart(quickstart: Quickstart, simulate: Simulate, console: Console)
     witness = _Witness(console)
     began = time.monotonic()
     try:
-        # The texts are written here, where their words are counted.
+        # Take the prompts out of the run: `_judge` has the texts generated, so that it can count their words.
         quiet = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, prompts=[]))
         code = simulate(quiet, witness.watch)
         if code:
             return code
         with console.status("Comparing with one PyTorch process"):
-            found, texts = _judge(quickstart, witness, time.monotonic() - began)
+            results, texts = _judge(quickstart, witness, time.monotonic() - began)
     finally:
         if witness.plain is not None:
             witness.plain.close()
     lines = Table.grid(padding=(0, 1))
-    for finding in found:
+    for finding in results:
         lines.add_row(Text(*_MARKS[finding.holds]), Text(finding.sentence))
     console.print()
     console.print(lines)
     console.print()
     for prompt, text in zip(prompts, texts, strict=False):
-        continued = " " * text[:1].isspace() + " ".join(text.split())
+        leading_space = " " if text[:1].isspace() else ""
+        continued = leading_space + " ".join(text.split())
         console.print(Text.assemble("  ", (prompt, "bold"), (continued, "green")))
-    if any(finding.holds is False for finding in found):
+    if any(finding.holds is False for finding in results):
         console.print(Text("\nThe quickstart has failed: see the lines with ✗.", "bold red"))
         return 1
     return 0
@@ -71,29 +77,30 @@ def _judge(quickstart: Quickstart, witness: _Witness, seconds: float) -> tuple[l
     assert witness.run is not None and witness.plain is not None
     config, folder = witness.run
     records = witness.records
-    first = records[0].step if records and not quickstart.has_loss_bound else 0  # it may have resumed a checkpoint
-    found = [
+    # A run with the user's own settings may have resumed from a checkpoint.
+    first_step = records[0].step if records and not quickstart.has_loss_bound else 0
+    results = [
         findings.peers(json.loads((folder / "report.json").read_bytes()), records),
         *findings.churn(witness.killed, witness.newcomers, records),
-        findings.steps(records, range(first, config.total_steps), quickstart.has_loss_bound),
+        findings.steps(records, range(first_step, config.total_steps), quickstart.has_loss_bound),
     ]
     prompts = quickstart.config.telemetry.prompts
     texts: list[str] = []
     try:
-        plain = witness.plain.losses(timeout_s=10 * seconds)
+        plain_losses = witness.plain.losses(timeout_s=10 * seconds)
         if config.averaging.has_local_steps:
             command = f"`tessera reference --routes {shlex.quote(str(folder))}`"
-            found.append(Finding(f"To repeat these local steps in one process, use {command}."))
+            results.append(Finding(f"To repeat these local steps in one process, use {command}."))
         else:
-            found.append(findings.losses(records, plain, quickstart.has_loss_bound))
+            results.append(findings.losses(records, plain_losses, quickstart.has_loss_bound))
         if prompts and config.checkpoint.url:
             texts = witness.plain.texts(config.checkpoint.url, prompts)
         if texts and config.data.source == EXAMPLE_SPEECHES and not config.data.mix:  # other data may be huge
-            found.append(findings.words(prompts, texts, _documents(config), quickstart.has_word_bound))
+            results.append(findings.words(prompts, texts, _documents(config), quickstart.has_word_bound))
     except PlainProcessError as error:
         holds = False if quickstart.has_loss_bound else None
-        found.append(Finding(f"The process that compares the losses and writes the texts has failed: {error}", holds))
-    return found, texts
+        results.append(Finding(f"The process that compares the losses and writes the texts has failed: {error}", holds))
+    return results, texts
 
 
 def _documents(config: RunConfig) -> Iterator[str]:
@@ -102,7 +109,10 @@ def _documents(config: RunConfig) -> Iterator[str]:
 
 
 class _Witness:
-    """Notes what happens in the run; see `Sink`. Without a live display, it prints the stages when they change."""
+    """A telemetry `Sink` that records the run's commits, kills and joins for `_judge`.
+
+    Without a live display, it also prints the stages whenever their members change.
+    """
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -116,6 +126,7 @@ class _Witness:
         self.newcomers: list[str] = []
 
     def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
+        """Subscribe to the telemetry of the run that begins, and start the process to compare with."""
         self.run = (config, folder)
         self._prints_stages = not is_live(config.telemetry.progress, self._console)
         self.plain = PlainProcess(config)

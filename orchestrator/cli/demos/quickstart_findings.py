@@ -1,4 +1,8 @@
-"""What the quickstart has shown, in plain sentences, and whether that is within its bounds. Pure functions."""
+"""Turns the records of a finished quickstart into the sentences that it prints at the end. Pure functions.
+
+Each function checks one claim, such as that no step was lost. A *bound* is the threshold that the claim must meet. If
+the user has changed the training, `is_bound` is False, and missing the threshold does not fail the command.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ _WORD = re.compile(r"[^\W\d_]+(?:'[^\W\d_]+)*")
 
 @dataclass(frozen=True)
 class Finding:
-    """One of the last lines."""
+    """One line of the quickstart's summary."""
 
     sentence: str
     holds: bool | None = None
@@ -57,7 +61,9 @@ def churn(killed: Iterable[str], newcomers: Iterable[str], records: Sequence[Com
 def steps(records: Sequence[CommitRecord], planned: range, is_bound: bool) -> Finding:
     """Say whether each planned step was committed exactly once."""
     committed = [record.step for record in records]
-    lost = len(committed) - len(set(committed)) + len(set(planned) - set(committed))
+    repeated = len(committed) - len(set(committed))
+    missing = len(set(planned) - set(committed))
+    lost = repeated + missing
     if lost:
         return Finding(f"{lost} of {len(planned)} steps were lost or trained twice.", False if is_bound else None)
     return Finding(f"No step was lost: all {len(planned)} were committed, each once.", True)
@@ -79,18 +85,18 @@ def words(prompts: Sequence[str], texts: Sequence[str], corpus: Iterable[str], i
     written = []
     for prompt, text in zip(prompts, texts, strict=True):
         # Letters that follow a prompt without a space change its last word, which then counts.
-        written += [found[0].lower() for found in _WORD.finditer(prompt + text) if found.end() > len(prompt)]
+        written += [match[0].lower() for match in _WORD.finditer(prompt + text) if match.end() > len(prompt)]
     unknown = set(written)
     for document in corpus:
         unknown.difference_update(_WORD.findall(document.lower()))
         if not unknown:
             break
     real = sum(word not in unknown for word in written)
-    part = real / len(written) if written else 0.0
+    real_share = real / len(written) if written else 0.0
     sentence = f"{real} of the {len(written)} words that the model writes below are in the training text"
     if not is_bound:
-        return Finding(f"{sentence} ({share(part)}).")
-    return Finding(f"{sentence} ({share(part)}; needed: {share(MIN_REAL_WORDS)}).", part >= MIN_REAL_WORDS)
+        return Finding(f"{sentence} ({share(real_share)}).")
+    return Finding(f"{sentence} ({share(real_share)}; needed: {share(MIN_REAL_WORDS)}).", real_share >= MIN_REAL_WORDS)
 
 
 def _workers(record: CommitRecord) -> list[str]:

@@ -17,11 +17,11 @@ from orchestrator.run.local.local_cluster import LocalCluster
 from orchestrator.run.local.ray_privacy import use_token
 
 WORKER_START_S = 600
-"""All workers of a job start at once on this machine. If it is busy, that takes longer than the minute of Ray."""
+"""The timeout for a worker's start. All of a job's start at once, and on a busy machine exceed Ray's own minute."""
 
 
 def main(command: Sequence[str]) -> int:
-    """Return the command's exit code. It finds the cluster and its token in its environment."""
+    """Start the cluster, run the command with its address and token in the environment, and return the exit code."""
     if not command or shutil.which(command[0]) is None:
         sys.exit("Name a command to run beside Ray, such as `ray job submit -- python -m orchestrator train`.")
     use_token()
@@ -35,7 +35,7 @@ def main(command: Sequence[str]) -> int:
 
 
 def _start_cluster() -> LocalCluster:
-    """Ray gives its own processes 30 s to start, which a busy machine may exceed, so it gets a second attempt."""
+    """Start Ray, with one retry: it gives its own processes 30 s to start, which a busy machine may exceed."""
     store_mb = RayConfig().object_store_mb
     with contextlib.suppress(RuntimeError):
         return LocalCluster(dashboard=True, object_store_mb=store_mb)
