@@ -65,15 +65,15 @@ def host(
     options = {"name": name, "expect": expect, "port": port, "address": address, "relay": relay}
     options |= {"continues": continues, "start": from_version, "serves": serve_version, "abandons": abandon}
     listed = list(callbacks) if isinstance(callbacks, Iterable) else [callbacks]
-    while True:  # a host who catches up with her club starts again, as her command does
+    while True:  # like the command, start again to take part in the club's later run
         with contextlib.suppress(StartAgainError):
             return _run("host", config, overrides, listed, progress, options=options)
 
 
 def versions(run_id: str = "") -> list[dict[str, Any]]:
     """Return the versions of a club's model, as `tessera versions --json` prints them. Raises ConfigError."""
-    found: list[dict[str, Any]] = call("versions", {"run_id": run_id})
-    return found
+    model_versions: list[dict[str, Any]] = call("versions", {"run_id": run_id})
+    return model_versions
 
 
 def backup(file: Place) -> None:
@@ -98,8 +98,8 @@ def load_config(config: Config = None, overrides: Overrides = ()) -> dict[str, A
 
     Raises ConfigError.
     """
-    found: dict[str, Any] = call("load_config", settings_of(config, overrides))
-    return found
+    settings: dict[str, Any] = call("load_config", settings_of(config, overrides))
+    return settings
 
 
 def plan(
@@ -117,8 +117,8 @@ def plan(
     Raises ConfigError.
     """
     options = {"participants": os.fspath(participants), "tokens": tokens, "trial": os.fspath(trial)}
-    found: dict[str, Any] = call("plan", settings_of(config, overrides) | options)
-    return found
+    prediction: dict[str, Any] = call("plan", settings_of(config, overrides) | options)
+    return prediction
 
 
 def export(
@@ -201,12 +201,14 @@ def load_model(
 def _run(
     command: str, config: Config, overrides: Overrides, callbacks: Callbacks, progress: bool, **more: Any
 ) -> Result:
-    listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
-    result: Result = call(command, settings_of(config, overrides) | more, listed, progress=progress)
+    """Run a training command in a child process, feed the callbacks, and return the result."""
+    callback_list = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
+    result: Result = call(command, settings_of(config, overrides) | more, callback_list, progress=progress)
     return result
 
 
 def _model(checkpoint: Place | Result | None, commit: int | None, base: Place, may_differ: bool) -> dict[str, Any]:
+    """Return the arguments that tell the child process which model to load. Raises ConfigError."""
     place = checkpoint.checkpoint if isinstance(checkpoint, Result) else checkpoint
     if place is None:
         raise ConfigError("This result has no checkpoint.")

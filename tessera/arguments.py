@@ -1,4 +1,8 @@
-"""The arguments that the API's functions share, and how a config among them becomes plain values."""
+"""The arguments that the API's functions share, and how a config among them becomes plain values.
+
+Most calls send their settings to a child process as JSON. So paths, dataclasses, NumPy values and omegaconf objects are
+converted here, and what JSON cannot carry is refused.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,22 @@ type Callbacks = Iterable[Callback | Callable[[Step], object]] | Callback | Call
 
 
 def settings_of(config: Config, overrides: Overrides) -> dict[str, Any]:
-    """Return the path of the file, if any, and layers of settings, as plain values."""
+    """Return a config and its overrides as JSON values. Raises ConfigError.
+
+    `path` is the YAML file, if any. `layers` are mappings of settings, of which a later one overrides an earlier one.
+    `arguments` are overrides as on the command line, such as `train.steps=20`.
+    """
     if dataclasses.is_dataclass(config) and not isinstance(config, type):
         config = dataclasses.asdict(config)
     path = os.fspath(config) if isinstance(config, str | os.PathLike) else None
     if not (config is None or path is not None or isinstance(config, Mapping)):
         raise ConfigError(f"A config is the path of a file or a mapping of settings, but not {config!r}.")
-    texts = [overrides] if isinstance(overrides, str) else [] if isinstance(overrides, Mapping) else list(overrides)
+    if isinstance(overrides, str):
+        texts = [overrides]
+    elif isinstance(overrides, Mapping):
+        texts = []
+    else:
+        texts = list(overrides)
     if wrong := [text for text in texts if not isinstance(text, str)]:
         raise ConfigError(f"Overrides are a mapping, or texts such as 'train.steps=20', but not {wrong[0]!r}.")
     layers = []
@@ -44,7 +57,7 @@ def settings_of(config: Config, overrides: Overrides) -> dict[str, Any]:
 
 
 def _check_keys(place: str, value: object) -> None:
-    """Raise ConfigError for a key that JSON would turn into a text, so that a method would not find it."""
+    """Raise ConfigError for a key that is no string. JSON would make it one, and custom code would not find it."""
     if isinstance(value, list | tuple):
         for inner in value:
             _check_keys(place, inner)
@@ -56,7 +69,10 @@ def _check_keys(place: str, value: object) -> None:
 
 
 def _layer(settings: Mapping[str, Any], overrides: Overrides = ()) -> Any:
-    """Return the settings. Those of omegaconf keep `???` and their references, which the overrides may concern."""
+    """Convert omegaconf's settings to plain ones, and return any others unchanged.
+
+    Missing values (`???`) and references are kept, since the overrides may concern them.
+    """
     omegaconf = sys.modules.get("omegaconf")
     if omegaconf is None or not isinstance(settings, omegaconf.DictConfig):
         return settings
@@ -66,7 +82,7 @@ def _layer(settings: Mapping[str, Any], overrides: Overrides = ()) -> Any:
 
 
 def _plain(value: object) -> object:
-    """Return what JSON has for a path, a mapping, or a number or an array of NumPy or torch."""
+    """Convert a path, a mapping, a sequence, or a number or an array of NumPy or torch, for `json.dumps`."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, Mapping):

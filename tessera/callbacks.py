@@ -119,7 +119,7 @@ class _StepFunction(Callback):
 
 
 class CallbackList:
-    """Calls the callbacks of a run. It keeps the first exception for the caller, and calls none of them after it."""
+    """Calls the callbacks of a run. After the first exception, kept in `error` for the caller, it calls no more."""
 
     def __init__(self, callbacks: Iterable[Callback | Callable[[Step], object]] = ()) -> None:
         """Raises TypeError for what is no callback."""
@@ -129,12 +129,14 @@ class CallbackList:
         self.error: BaseException | None = None
 
     def add(self, callbacks: Iterable[object]) -> None:
-        """Call these, too. Raises TypeError for what is no callback."""
+        """Append callbacks. Raises TypeError for anything that is neither a `Callback` nor a function."""
         self._callbacks += map(_as_callback, callbacks)
 
     def tell(self, news: News) -> None:
-        """Call the method for `news` of each callback."""
-        for callback in self._callbacks if self.error is None else ():
+        """Pass a step, event, checkpoint or result to each callback. Set `wants_stop` if one of them raises."""
+        if self.error is not None:
+            return
+        for callback in self._callbacks:
             try:
                 match news:
                     case Step():
@@ -153,9 +155,9 @@ class CallbackList:
                 return
 
 
-def _as_callback(given: object) -> Callback:
-    if isinstance(given, Callback):
-        return given
-    if isinstance(given, type) or not callable(given):
-        raise TypeError(f"A callback is an instance of tessera.Callback or a function of a step, but not {given!r}.")
-    return _StepFunction(given)
+def _as_callback(value: object) -> Callback:
+    if isinstance(value, Callback):
+        return value
+    if isinstance(value, type) or not callable(value):
+        raise TypeError(f"A callback is an instance of tessera.Callback or a function of a step, but not {value!r}.")
+    return _StepFunction(value)

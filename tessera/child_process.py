@@ -1,4 +1,4 @@
-"""The caller's side of a call: starts the process that does the work (`worker.py`), and listens to it until it ends.
+"""Runs an API call such as `tessera.train` in a child process (`worker.py`), and relays its messages until it ends.
 
 Tessera's `Driver` sets environment variables, signal handlers and file descriptors, as do Ray, DeepSpeed and wandb.
 In a process of its own, none of that reaches the caller, who may use Ray or have a package called `checkpoint`.
@@ -35,11 +35,11 @@ ROOT = Path(__file__).resolve().parents[1]
 FOLDER_PREFIX = "tessera-call-"
 POLL_S = 0.25
 END_S = 900.0
-"""Seconds from `stop` until the child is killed, beyond those that it names for its last checkpoint."""
+"""Seconds from `stop` until the child is killed. The time that it requests for its last checkpoint is added."""
 KILL_AFTER = 3
 """This many KeyboardInterrupts kill the child: the first one stops the run, the second one skips its checkpoint."""
 LOG_BYTES = 4000
-"""The most bytes of the output of a child that has died, which the error quotes."""
+"""If the child dies, the error quotes this many bytes from the end of its output."""
 ERRORS = {kind.__name__: kind for kind in (errors.ConfigError, errors.RunError, errors.CheckpointError)}
 
 
@@ -112,6 +112,7 @@ class _Child:
         self._steps: list[Step] = []
         self._result: Result | None = None
         self._answer: dict[str, Any] | None = None
+        """The child's last message: the job's value, its error, or a request to start again."""
         channel.settimeout(POLL_S)
 
     def wait(self) -> None:
@@ -159,6 +160,7 @@ class _Child:
         return bool(data)
 
     def _take(self, message: dict[str, Any]) -> None:
+        """Handle one message of the child: show output, feed the callbacks, or keep the result or the final answer."""
         match message:
             case {"text": text}:
                 with contextlib.suppress(OSError, ValueError, AttributeError):  # a closed output stops no run
@@ -168,7 +170,7 @@ class _Child:
                 self._callbacks.add(map(named_callback, names))
             case {"warning": text}:
                 warnings.warn(text, stacklevel=_depth_of_caller())
-            case {"save_s": seconds}:
+            case {"save_s": seconds}:  # the child is stopping, and may need this long for its last checkpoint
                 self._deadline = time.monotonic() + END_S + seconds
             case {"step": fields, "waits": waits}:
                 step = Step(**fields)
@@ -176,7 +178,7 @@ class _Child:
                     self._steps.pop()
                 self._steps.append(step)
                 self._tell(step)
-                if waits:
+                if waits:  # `reference` pauses after each step until the callbacks have run
                     self._send("continue")
             case {"event": fields}:
                 self._tell(Event(**fields))
@@ -188,6 +190,7 @@ class _Child:
                 self._answer = message
 
     def _tell(self, news: News) -> None:
+        """Call the callbacks, and ask the child to stop if one of them wants that."""
         self._callbacks.tell(news)
         if self._callbacks.wants_stop and self._deadline is None:
             self._stop()

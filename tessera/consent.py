@@ -1,4 +1,8 @@
-"""A ticket may name custom parts. They run only if this machine has the same source, and its owner agrees."""
+"""Asks a machine's owner before someone else's run executes custom code on it.
+
+The *ticket* with which a machine joins a run may name custom *parts*, such as a block or a loss. They run only if this
+machine has the same source, and its owner agrees, at a prompt or with `--allow-part`. Joining calls `check_parts`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ itself again does not ask."""
 def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: Console) -> None:
     """Raise ValueError unless all these parts may run here. Nothing is imported.
 
-    allowed: the names on the flag, separated by commas.
+    allowed: the names given with `--allow-part` or `--allow-block`, separated by commas.
     """
     origins = {part: find_part(*part).origin for part in parts}
     path = folder / CONSENT
@@ -35,16 +39,17 @@ def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: 
 
 
 def _ask(new: Sequence[UsedPart], origins: Mapping[UsedPart, str], allowed: str, console: Console) -> None:
+    """Ask the user about the parts that `allowed` does not name. Raises ConfigError without consent."""
     asked = [part for part in new if part.name not in map(str.strip, allowed.split(","))]
-    what = " ".join(
+    description = " ".join(
         f"This run trains with the {part.kind.replace('_', ' ')} {part.name!r}: {origins[part]}, with the hash "
         f"{part.source_hash[:12]}."
         for part in asked
     )
-    if asked and not _agrees(what, console):
+    if asked and not _agrees(description, console):
         flag = "--allow-block" if all(part.kind == "block" for part in asked) else "--allow-part"
         names = ",".join(dict.fromkeys(part.name for part in asked))
-        raise ConfigError(f"{what} To let that code run on this machine, add {flag} {names}.")
+        raise ConfigError(f"{description} To let that code run on this machine, add {flag} {names}.")
 
 
 def _agrees(what: str, console: Console) -> bool:

@@ -1,6 +1,7 @@
-"""What `--dry-run` checks beside the config itself: all that a start would refuse without its data or a network.
+"""Implements `--dry-run`: makes the checks of a real start that need no data and no network, and prints the settings.
 
-Whether an input exists is left to the start, since a dry run is often made on another machine.
+A command that trains or serves calls `check_run`, and others call `check_preparation`. Whether an input exists is left
+to the real start, since a dry run is often made on another machine.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from tessera.registry import callback_class
 
 
 def print_settings(config: RunConfig) -> int:
-    """Print the result of a dry run, and return its exit code. What only the start can choose is left out."""
+    """Print the settings as YAML, without those that the run chooses from its hardware. Return the exit code."""
     values = as_settings(config)
     unset = config.checkpoint.unset
     for key in unset:
         section, name = key.split(".")
         del values[section][name]
-    if COMPUTE_TYPE in unset:  # naming it would ask for that type on GPUs, too
+    if COMPUTE_TYPE in unset:  # a printed `model.dtype` would force that dtype on GPUs, too
         del values["model"]["dtype"]
     if unset:
         sys.stdout.write(f"# The run chooses these from its hardware: {', '.join(unset)}\n")
@@ -37,7 +38,7 @@ def print_settings(config: RunConfig) -> int:
 
 
 def check_preparation(config: RunConfig, places: Collection[str] = ()) -> RunConfig:
-    """Do what `own_parts.prepared` does, but run no custom source. Raises ValueError."""
+    """Check and complete a config like `own_parts.prepared`, but run no custom data source. Raises ValueError."""
     check_places(config, places)
     check_protocols(config)
     for data, _ in config.data.sources():
@@ -68,15 +69,18 @@ def check_run(command: str, config: RunConfig) -> None:
 
     config = check_preparation(config, REPORT if command == "reference" else OF_A_RUN)
     runs.check_command(command, config)
-    for note in unused_in_config(config) if config.site.trains else ():
-        sys.stderr.write(f"tessera: warning: {note.sentence}.\n")
+    if config.site.trains:
+        for note in unused_in_config(config):
+            sys.stderr.write(f"tessera: warning: {note.sentence}.\n")
     if config.site.trains and config.site.starts_all:
         check_has_corpus(config, is_invited=False)
     for name in config.telemetry.callbacks:
-        callback_class(name)  # its constructor may already write files
-    if config.site.starts_all and not config.site.gathers:  # otherwise the members decide the names and the layout
+        callback_class(name)  # only look it up, since its constructor may write files
+    # Check faults, churn and overrides, with placeholders for what depends on the data. That is possible only
+    # if this command decides the participants' names and the layout, and not members who have yet to join.
+    if config.site.starts_all and not config.site.gathers:
         train = config.train
-        if train.epochs or train.auto_steps:  # the data decide, so any step may come
+        if train.epochs or train.auto_steps:  # the data decide the length, so any step may be reached
             train = dataclasses.replace(train, steps=10**9, epochs=0, auto_steps=False)
         train = dataclasses.replace(train, auto_seq_len=False)  # no schedule depends on it
         data = dataclasses.replace(config.data, lengthens_rows=False)

@@ -46,4 +46,4 @@ class CheckpointError(TesseraError):
 
 
 class StartAgainError(TesseraError):
-    """A host's process has ended so that another one takes part in the club's later run. No caller sees it."""
+    """Tells `host` to start a new child process, which takes part in the club's later run. No caller sees it."""

@@ -1,4 +1,9 @@
-"""The argument of a live source. Weights are fetched, and torch is imported, only when the source needs them."""
+"""`LiveModel`, through which a live source samples from the model that is being trained.
+
+A *live source* is a user's data generator that takes the model as its argument, and yields the rows of one round at a
+time. It runs in the driver, which keeps a whole copy of the model for it. Weights are fetched, and torch is imported,
+only when the source needs them.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,7 @@ class LiveModel:
         self._model: TextModel | None = None
         self._loaded_step = -1
         self._calls = 0
+        """The calls of `sample` at this step. It enters the default seed, so that each call samples differently."""
 
     def begin_round(self, step: int) -> None:
         """Move on to a commit. The driver calls this before it continues the source."""
@@ -124,14 +130,16 @@ class LiveModel:
             if operator.index(value) < 1:
                 raise ValueError(f"model.sample needs {name} of 1 or more, but it is {value}.")
         self._calls += 1
-        origin = (self._config.train.seed, self.step, self._calls) if seed is None else operator.index(seed)
+        seed_source = (self._config.train.seed, self.step, self._calls) if seed is None else operator.index(seed)
         options = {"temperature": 1.0, "top_p": 1.0} | options
         groups = []
         for number, prompt in enumerate(prompts):
             ids = self._prompt_ids(prompt, number)
-            room = self._config.train.seq_len + 1 - len(ids)
-            chosen = LocalOptions(**options, seed=_seed(origin, number))
-            groups.append([Continuation(ids, rule_for(chosen, at), min(room, max_tokens or room)) for at in range(n)])
+            room = self._config.train.seq_len + 1 - len(ids)  # a row has seq_len inputs and one last label
+            sampling = LocalOptions(**options, seed=_seed(seed_source, number))
+            groups.append(
+                [Continuation(ids, rule_for(sampling, index), min(room, max_tokens or room)) for index in range(n)]
+            )
         complete(self._newest(), [row for group in groups for row in group], batch_size)
         return [
             [
@@ -179,7 +187,7 @@ class LiveModel:
             self._model = model_to_fill(model, self.tokenizer, ends, *self._place)
             self._loaded_step = -1
         if self._loaded_step != self.step:
-            self._loaded_step = -1  # the source may go on after an error in the middle
+            self._loaded_step = -1  # if loading fails halfway and the source goes on, load again
             parameters = dict(self._model.module.named_parameters())
             for name, values in self._read_weights(self.step):
                 parameters[name].copy_(torch.tensor(values))
@@ -188,5 +196,5 @@ class LiveModel:
 
 
 def _seed(origin: object, prompt: int) -> int:
-    """Return the seed of a prompt's first answer. The next ones count on from it, so it is far from others."""
+    """Return the seed of a prompt's first answer. Further answers count up from it, so a hash keeps prompts apart."""
     return int.from_bytes(hashlib.sha256(repr((origin, prompt)).encode()).digest()[:8]) % SEEDS

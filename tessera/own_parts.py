@@ -1,4 +1,10 @@
-"""Completes a user's config with its custom parts, before a run begins. A ticket's config never passes through here."""
+"""Completes a user's config with facts about its custom parts, before a run begins.
+
+A *part* is code of the user's that a setting names: a block, loss, codec, optimizer, schedule or data source. Commands
+and API calls pass their config through `prepared`, which tries each part, and records what the run needs to know, such
+as its hash and its costs. A config that comes from a ticket, with which a machine joins someone else's run, never
+passes through here.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
-from orchestrator.data.config import PART
+from orchestrator.data.config import PART, DataConfig
 from sharding.config import AveragingConfig, OptimizerConfig
 from sharding.extensions import Hook
 from sharding.parts import is_custom
@@ -32,11 +38,18 @@ def prepared(
 ) -> RunConfig:
     """Return the config with its parts measured, its source written, and absolute paths. Raises ValueError.
 
-    places: the settings whose places the command writes to, or keeps using.
+    write: runs a custom data source and returns the file with its rows, or None for a live source, which needs the
+        model in training and so runs later.
+    places: the settings that name folders or URLs which the command writes to, or keeps using. They are checked.
     """
     check_places(config, places)
     config = with_parts(config)
-    data = config.data.with_sources(lambda one: str((write(one) if one.part_name else None) or one.source))
+
+    def file_or_source(source_config: DataConfig) -> str:
+        file = write(source_config) if source_config.part_name else None
+        return str(file or source_config.source)
+
+    data = config.data.with_sources(file_or_source)
     if data.validation.startswith(PART):
         if (written := write(dataclasses.replace(data, source=data.validation))) is None:
             raise ConfigError(f"data.validation={data.validation} is a live source, but validation needs fixed rows.")
@@ -62,7 +75,7 @@ def with_loss(config: RunConfig) -> RunConfig:
     from orchestrator.run.preparation.columns import with_column_names, with_rows_apart
     from sharding.model.loss_trial import with_tried_loss  # it imports torch
 
-    # A loss that asks for columns is tried once the data are read.
+    # Try the loss without the data's extra columns. One that asks for columns is tried later, once the data are read.
     tried = with_tried_loss(dataclasses.replace(config.train, columns=[]), config.model.vocab_size)
     config = dataclasses.replace(config, train=dataclasses.replace(tried, columns=config.train.columns))
     return with_column_names(with_rows_apart(config))
@@ -88,7 +101,10 @@ def with_block(config: RunConfig) -> RunConfig:
 
 
 def with_parameter_groups(config: RunConfig) -> RunConfig:
-    """Return the config with `optimizer.tables`, after trying the patterns of its groups. Raises ValueError."""
+    """Check the patterns of `optimizer.groups`, and return the config with `optimizer.tables`. Raises ValueError.
+
+    *Tables* are parameters that have the shape of a matrix, but are no weights; see `sharding.optimizers.tables`.
+    """
     model = _as_measured(config).model
     if not config.site.trains:
         return config
@@ -96,7 +112,7 @@ def with_parameter_groups(config: RunConfig) -> RunConfig:
         from sharding.optimizers.group_checks import check_groups  # it imports torch
 
         check_groups(config.optimizer, model)
-    if model.lora_rank or not (model.generic or model.has_custom_layers):  # these train only weights and vectors
+    if model.lora_rank or not (model.generic or model.has_custom_layers):  # LoRA and built-in layers train no tables
         return config
     from sharding.optimizers.tables import find_tables
 
@@ -117,7 +133,7 @@ def with_optimizers(config: RunConfig) -> RunConfig:
 
 
 def _as_measured(config: RunConfig) -> RunConfig:
-    """Return the config with the vocabulary that the layers of its codec were measured with, if it has such."""
+    """If a custom codec adds layers (`model.ends`), fill in the vocabulary size with which those were measured."""
     return dataclasses.replace(config, model=sized_model(config)) if config.model.ends else config
 
 

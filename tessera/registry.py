@@ -1,4 +1,9 @@
-"""Own parts that a program registers, and how they reach the processes that it starts; `sharding.parts` reads them."""
+"""Keeps the custom parts that a program registers, and passes them to the processes that it starts.
+
+A *part* is a class or function of the user's, such as a block or a loss, that a config refers to by name. Training
+happens in other processes, so `hand_over` pickles the parts into a folder, where `sharding.parts` finds them. Each part
+gets a hash of its code, by which a run recognizes it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ Kind = Literal["block", "loss", "source", "callback", "codec", "optimizer", "out
 T = TypeVar("T", bound=Callable[..., Any])
 
 VARIABLE = "TESSERA_REGISTERED_PARTS"
-"""The environment variable of `sharding.parts`, which this module does not import."""
+"""Names the folder of `hand_over`. It is copied from `sharding.parts`, which `import tessera` does not load."""
 BUILT_IN = {
     "codec": ("dense", "quantized", "transform"),
     "optimizer": ("adamw", "sgd", "muon"),
@@ -35,7 +40,7 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 _parts: dict[tuple[str, str], Callable[..., Any]] = {}
 _pickling = threading.Lock()
-"""cloudpickle's list of modules to copy belongs to the whole process."""
+"""Guards cloudpickle's list of modules to pickle by value, which the whole process shares."""
 
 
 @overload
@@ -73,7 +78,7 @@ def register[T: Callable[..., Any]](kind: Kind, name: str, part: T | None = None
     if name in BUILT_IN.get(kind, ()):
         raise ConfigError(f"The {kind} {name!r} is built in. Give yours another name.")
     if part is None:
-        return lambda given: register(kind, name, given)
+        return lambda decorated: register(kind, name, decorated)
     if not callable(part):
         raise ConfigError(f"The {kind} {name!r} must be a class or a function, but is a {type(part).__name__}.")
     _parts[kind, name] = part
@@ -120,14 +125,14 @@ def hand_over(folder: Path) -> dict[str, str]:
 
 
 def in_this_process() -> contextlib.AbstractContextManager[None]:
-    """Return a block in which this process itself finds the parts, with the hashes that `hand_over` gives them."""
+    """Return a context in which this process itself finds the parts, with the hashes that `hand_over` gives them."""
     from sharding.parts import Part, source_hash, using_parts
 
-    def found(kind: str, part: Callable[..., Any]) -> Part:
+    def as_part(kind: str, part: Callable[..., Any]) -> Part:
         module, attribute = _origin(part)
         return Part(f"{module}:{attribute}", _own_hash(kind, part) or source_hash(module, attribute), lambda: part)
 
-    return using_parts({(kind, name): cache(partial(found, kind, part)) for (kind, name), part in _parts.items()})
+    return using_parts({(kind, name): cache(partial(as_part, kind, part)) for (kind, name), part in _parts.items()})
 
 
 def _origin(part: Callable[..., Any]) -> tuple[str, str]:
@@ -137,11 +142,11 @@ def _origin(part: Callable[..., Any]) -> tuple[str, str]:
 
 
 def _own_hash(kind: str, part: Callable[..., Any]) -> str:
-    """Return the hash of a part's definition; empty if it has the hash of its package."""
+    """Hash the definition of a part that cannot be imported by name. For others, return "": their package's counts."""
     if kind == "source":  # no run compares its hash: the data have a fingerprint
         return "none"
     module, attribute = _origin(part)
-    if _can_import(module) and not isinstance(part, partial) and "<" not in attribute:
+    if _can_import(module) and not isinstance(part, partial) and "<" not in attribute:  # <lambda>, <locals>
         return ""
     from sharding.definition_hash import definition_hash
 
@@ -149,13 +154,16 @@ def _own_hash(kind: str, part: Callable[..., Any]) -> str:
 
 
 def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict[str, str]:
-    """Pickle a part: by name if others can import it, and else whole. A problem matters only to a run that uses it."""
+    """Pickle a part to `path`, by name if others can import it and else by value. Return its entry for parts.json.
+
+    A failure is recorded in the entry and not raised, since it matters only to a run that uses the part.
+    """
     module, attribute = _origin(part)
-    is_shared = _can_import(module)
-    copied = None if is_shared or module == "__main__" else sys.modules.get(module)
+    is_importable = _can_import(module)
+    by_value_module = None if is_importable or module == "__main__" else sys.modules.get(module)
     entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}
     try:
-        path.write_bytes(_pickled(part, copied, _pickler(kind), keeps_files=True))
+        path.write_bytes(_pickled(part, by_value_module, _pickler(kind), keeps_files=True))
         entry["hash"] = _own_hash(kind, part)
     except Exception as error:  # whatever the objects that it refers to raise
         entry["problem"] = f"The {kind} {name!r} cannot be sent to another process: {error}. Create that inside of it."
@@ -175,7 +183,8 @@ def _source(block: Callable[..., Any]) -> dict[str, str]:
 def _pickler(kind: str) -> Any:
     """Return the cloudpickle module for a kind of part.
 
-    Only Ray's names the owner of a dataset's objects. Without that, a reader waits forever.
+    A source gets Ray's cloudpickle if this process is connected to Ray. Only that one records the owner of a Ray
+    Dataset's objects, without which a reader waits forever.
     """
     ray: Any = sys.modules.get("ray")
     is_connected = ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized()
@@ -209,4 +218,4 @@ def _pickled(part: object, copied: ModuleType | None, pickler: Any, *, keeps_fil
 def _can_import(module: str) -> bool:
     """Whether another process with our `sys.path` would find a module."""
     top = module.partition(".")[0]
-    return top not in ("", "__main__", "__mp_main__") and any(one.find_spec(top, None) for one in sys.meta_path)
+    return top not in ("", "__main__", "__mp_main__") and any(finder.find_spec(top, None) for finder in sys.meta_path)

@@ -1,4 +1,8 @@
-"""Runs `simulate`, `train`, `reference`, `host` and `join` in a process of their own: a command's, or a call's."""
+"""Starts a run from a prepared config, and turns its end into an exit code.
+
+The command line and the API's child process (`worker.py`) both call `run`, for `simulate`, `train`, `reference`, `host`
+and `join`. It checks the config for that command, prepares the connection to Ray, and hands over to the driver.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ def run(
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
         check_address(config)  # before the corpus is tokenised
-        # Ray reads its token when it is imported.
+        # Set Ray's token first, since Ray reads it on import. An orphan is a run that has outlived its driver.
         orphan = orphaned_run(config)
         if orphan is not None and (starts_cluster or "RAY_AUTH_TOKEN" not in os.environ):
             orphan.prepare_connection()
@@ -88,7 +92,7 @@ def run_command(
         extension.ask_user(config, console)
     try:
         code = run(command, config, command_line, console, watcher)
-    except TerminatedError:  # unlike Ctrl+C, this may be found in a log much later
+    except TerminatedError:  # say so, since unlike Ctrl+C, the user may learn of it only from the log
         console.print("stopped by a signal")
         raise
     except AlreadyFinishedError as error:
@@ -111,7 +115,7 @@ def command_watcher(config: RunConfig, console: Console) -> Watcher:
 
 
 class _PrintingCallbacks(CallbackList):
-    """What they print goes to the console: standard output is a log file while a run lasts."""
+    """Callbacks whose `print` goes to the console, since standard output is a log file while a run lasts."""
 
     def __init__(self, console: Console) -> None:
         super().__init__()
@@ -127,9 +131,10 @@ def check_command(command: str, config: RunConfig) -> None:
     if command != "reference":  # it only trains
         check_extensions(config)
         check_batch_job(config)
-    for name in ("faults", "churn") if command not in ("simulate", "reference", "serve") else ():
-        if getattr(config, name):
-            raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
+    if command not in ("simulate", "reference", "serve"):
+        for name in ("faults", "churn"):
+            if getattr(config, name):
+                raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
     if command == "train":
         check_not_emulated(config)
 

@@ -1,7 +1,8 @@
-"""Runs a custom source where it can use Ray, as a Ray Dataset does.
+"""Runs a custom data source (`data.source=part:NAME`) so that it can use Ray, for example to return a Ray Dataset.
 
 A process has one connection to Ray, and reads Ray's token only once. The driver needs both for itself, so the source
-gets a process of its own, which can reach the cluster of the program or of the run.
+gets a process of its own. That process can reach the run's cluster, or that of the *program*: the user's script that
+has called Tessera's API. It writes the source's rows to a file (see `sources.py`), and answers with the path.
 
     python -m tessera.source_process FOLDER
 """
@@ -37,7 +38,10 @@ class SourceFailedError(Exception):
 
 
 def source_writer(command: str, config: RunConfig, program: Mapping[str, Any] | None = None) -> SourceWriter:
-    """Return what writes the sources of a command. `program`: the calling program's arguments of `ray.init`."""
+    """Return the function that writes a command's custom sources to files, in this process or in another.
+
+    program: the calling program's arguments of `ray.init`, if it is connected to Ray.
+    """
     address = config.ray.address or os.environ.get("RAY_ADDRESS", "")
     if command == "train" and not (program or address):
         return _written_here
@@ -45,19 +49,22 @@ def source_writer(command: str, config: RunConfig, program: Mapping[str, Any] | 
 
 
 def _written_here(data: DataConfig) -> Path | None:
-    """Nobody has named the run's cluster. If the source calls `ray.init`, the run uses that one."""
+    """Write the source in this process. This is for `train` when nobody has named a cluster.
+
+    If the source calls `ray.init`, the run then uses the cluster that this call has reached.
+    """
     path = written_source(data)
     restore_working_folder()
     ray: Any = sys.modules.get("ray")
     if ray is not None and ray.is_initialized():
         os.environ["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
         node = leave_cluster()  # the driver connects again, with what its workers need
-        atexit.register(node.kill_all_processes, check_alive=False)  # it has some if that call has started Ray
+        atexit.register(node.kill_all_processes, check_alive=False)  # in case the source has started Ray itself
     return path
 
 
 def _written_apart(data: DataConfig, address: str, program: Mapping[str, Any] | None) -> Path | None:
-    """Raises PartError, OSError."""
+    """Write the source in a child process, and return its file or raise its error. Raises PartError, OSError."""
     with tempfile.TemporaryDirectory(prefix="tessera-source-") as folder:
         Path(folder, "request").write_bytes(pickle.dumps((data, address, program)))
         command = [sys.executable, "-P", "-m", __name__, folder]
@@ -83,11 +90,12 @@ def _prepare_ray(address: str, program: Mapping[str, Any] | None) -> None:
         return
     import ray
 
-    os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # the program's environment includes that of its job
+    os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # the program's runtime_env includes that of its Ray job
     try:
         ray.init(**program, logging_level="ERROR")  # before the source is loaded, which may refer to Ray's objects
     except (ConnectionError, RuntimeError, ValueError) as error:
         raise PartError(f"A source cannot use the program's Ray cluster at {address}: {reason(error)}") from error
+    # The source may call `ray.init` itself, which would fail now that this process is connected.
     mock.patch.object(ray, "init", partial(ray.init, ignore_reinit_error=True)).start()
 
 

@@ -1,6 +1,8 @@
-"""Writes what a custom source yields to one file in the cache, from which the run reads as from any other.
+"""Writes what a custom data source yields to one file in the cache, which the run then reads like any other data.
 
-So only the driver runs the source, once: it may be slow, random, or need packages that participants do not have.
+A custom source is the user's function that `data.source=part:NAME` names. Only the driver runs it, once, before the
+run: it may be slow, random, or need packages that participants do not have. Texts, conversations and dicts become JSON
+lines, and token ids a binary file in llm.c's format.
 """
 
 from __future__ import annotations
@@ -29,9 +31,10 @@ SourceWriter = Callable[[DataConfig], Path | None]
 
 
 def written_source(data: DataConfig) -> Path | None:
-    """Return the file of the source that `data` names, or None for a live one. Raises PartError, OSError.
+    """Run the source that `data` names, and return its file. Raises PartError, OSError.
 
-    The same content keeps its file.
+    The file is named by the hash of its content, so the same content keeps its file. A *live* source needs the model in
+    training: it is not run here, and the result is None.
     """
     name = data.part_name
     if _is_live(load_part("source", name)):
@@ -44,10 +47,13 @@ def written_source(data: DataConfig) -> Path | None:
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder) as unfinished, open(Path(unfinished, "source"), "w+b") as file:
         all_documents = itertools.chain(first, documents)
-        _write_ids(name, all_documents, file) if has_ids else _write_rows(name, all_documents, file, data.field)
+        if has_ids:
+            _write_ids(name, all_documents, file)
+        else:
+            _write_rows(name, all_documents, file, data.field)
         file.seek(0)
         path = folder / f"{name}-{hashlib.file_digest(file, 'sha256').hexdigest()[:16]}.{'bin' if has_ids else 'jsonl'}"
-        if not path.exists() or path.stat().st_size != file.tell():  # a new file would be tokenised again
+        if not path.exists() or path.stat().st_size != file.tell():  # keep an equal file: a new one is tokenised anew
             os.fsync(file.fileno())
             os.replace(file.name, path)
     return path
@@ -65,11 +71,12 @@ def _is_live(source: Callable[..., Any]) -> bool:
 
 
 def _documents(name: str) -> Iterator[object]:
+    """Call the source and yield its documents. A bare string or array of ids is one document. Raises PartError."""
     make = load_part("source", name)
     try:
-        made = _rows_of_dataset(make())
-        is_one = isinstance(made, str | bytes) or (getattr(made, "ndim", 0) == 1 and _are_ids(made))
-        yield from [made] if is_one else made
+        output = _rows_of_dataset(make())
+        is_single_document = isinstance(output, str | bytes) or (getattr(output, "ndim", 0) == 1 and _are_ids(output))
+        yield from [output] if is_single_document else output
     except Exception as error:
         raise PartError(f"The source {name!r} has failed: {type(error).__name__}: {error}") from error
 
@@ -105,7 +112,7 @@ def _write_rows(name: str, documents: Iterable[object], file: IO[bytes], field: 
 
 
 def _plain(value: object) -> object:
-    """Rows of a table may have arrays and tensors in the place of lists and numbers."""
+    """Convert what JSON cannot encode: arrays and tensors to lists and numbers, and anything else to a string."""
     return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
@@ -125,11 +132,14 @@ def _write_ids(name: str, documents: Iterable[object], file: IO[bytes]) -> None:
 
 
 def _are_ids(document: object) -> bool:
+    """Whether a document is a flat sequence of integers in [0, 2**31), possibly empty."""
     try:
         ids = np.asarray(document)
     except ValueError, TypeError, RuntimeError:
         return False
-    return ids.ndim == 1 and (not ids.size or (ids.dtype.kind in "iu" and ids.min() >= 0 and ids.max() < 2**31))
+    if ids.ndim != 1:
+        return False
+    return not ids.size or (ids.dtype.kind in "iu" and ids.min() >= 0 and ids.max() < 2**31)
 
 
 def _unusable(name: str, number: int, document: object, wanted: str) -> PartError:

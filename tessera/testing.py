@@ -33,9 +33,10 @@ __all__ = ["reference", "simulate"]
 
 CHURN_WORDS = ("join", "leave", "remove")
 RUN_ID = "test"
-"""The default. It is always the same, because the names of the participants follow from it."""
+"""The default run id. It is fixed, because the names of the participants follow from it."""
 GC_THRESHOLDS = (100_000, 50, 1000)
-"""Imports make a million objects that stay, and worlds many short-lived ones. Searching them would take seconds."""
+"""Makes garbage collections rare. Imports create a million lasting objects, and a simulation many short-lived ones,
+and scanning them would take seconds."""
 
 
 def simulate(
@@ -72,7 +73,7 @@ def simulate(
     if not isinstance(links, Mapping | None):
         raise ConfigError(f"Links are settings of `emulate`, such as {{'up_mbps': 20}}, but not {links!r}.")
     churn = [sentence for sentence in sentences if sentence.strip().startswith(CHURN_WORDS)]
-    others = [sentence for sentence in sentences if sentence not in churn]
+    other_faults = [sentence for sentence in sentences if sentence not in churn]
     settings = settings_of(config, overrides)
     emulate = dict(links or {})
     sites = emulate.pop("sites", ())
@@ -85,7 +86,7 @@ def simulate(
 
         for note in unplayed_ranks(loaded):
             _warn(f"{note.sentence}.")
-        loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *others], churn=[*loaded.churn, *churn])
+        loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *other_faults], churn=[*loaded.churn, *churn])
         return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed, sites)
 
     return _run(train, settings, callbacks, progress)
@@ -134,7 +135,7 @@ def _run(
     """Load the config, call `train`, which returns an exit code, and return the result."""
     from tessera.calling_process import borrowed_process
 
-    listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
+    callback_list = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
     results: list[Result] = []
 
     def keep_result(news: News) -> None:
@@ -145,20 +146,21 @@ def _run(
         from orchestrator.environment.output.console import PlainConsole
         from tessera.watcher import Watcher
 
-        watcher = Watcher(listed, keep_result)
+        watcher = Watcher(callback_list, keep_result)
         try:
             config = _prepared(**settings)
-            listed.add(map(named_callback, config.telemetry.callbacks))
+            callback_list.add(map(named_callback, config.telemetry.callbacks))
             code = train(config, PlainConsole(quiet=not progress), watcher.watch)
         except ValueError as error:
-            if watcher.telemetry is not None or isinstance(error, ConfigError):  # the run has begun
+            # Only before the run has begun does a ValueError mean a bad config.
+            if watcher.telemetry is not None or isinstance(error, ConfigError):
                 raise
-            raise ConfigError(str(error)) from error.__cause__  # that of a custom part, if there is one
+            raise ConfigError(str(error)) from error.__cause__  # keep a custom part's exception as the cause
         watcher.end(code)
     (result,) = results
     if result.outcome == "failed":
         raise RunError(watcher.failure, result)
-    if result.outcome == "stopped" and not listed.wants_stop:  # the reference takes Ctrl+C for a stop
+    if result.outcome == "stopped" and not callback_list.wants_stop:  # the reference takes Ctrl+C for a stop
         raise KeyboardInterrupt
     return result
 

@@ -1,4 +1,9 @@
-"""Turns the telemetry of a run into the steps, events, checkpoints and result that callbacks get."""
+"""Turns the telemetry of a run into the steps, events, checkpoints and result that callbacks get.
+
+The driver calls `Watcher.watch` when a run begins, which subscribes the watcher to the telemetry as a `Sink`. The
+telemetry then calls `phase`, `status`, `incident`, `commit`, `event` and `close`. Finally, whoever has started the run
+calls `end` with the exit code, which builds the `Result`.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +37,11 @@ OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 
 
 
 class Watcher:
-    """The output of a run's telemetry that feeds callbacks, and makes the result.
+    """A telemetry sink that feeds a run's callbacks, and builds its result.
 
     Args:
-        callbacks: in this process.
-        forward: gets the same news, for the callbacks of another process.
+        callbacks: those to call in this process.
+        forward: also gets every step, event, checkpoint and result, to pass them to another process's callbacks.
     """
 
     def __init__(self, callbacks: CallbackList, forward: Callable[[News], None] = lambda news: None) -> None:
@@ -58,12 +63,12 @@ class Watcher:
         self.damaged = ""
         """The folder of a checkpoint that the run could not use."""
         self.is_handed_over = False
-        """Whether another lab has ended the run, so that the training can go on with another cut."""
+        """Whether another lab has ended the run, so that the training can go on with another split into stages."""
         self.also_watch: Callable[[RunConfig, Path, Telemetry], None] | None = None
         """Called after `watch` with the same arguments, so that a command can add an output of its own."""
 
     def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
-        """Become an output of a run that begins."""
+        """Subscribe to the telemetry of a run that begins."""
         self._run = config, folder, telemetry
         self._checkpoints = CheckpointNews(config.checkpoint.url) if has_store(config) else None
         telemetry.add("callbacks", lambda: self)
@@ -96,17 +101,17 @@ class Watcher:
             self._run[2].stop_requested = True
 
     def phase(self, text: str) -> None:
-        """Callbacks do not see it."""
+        """Ignore the run's phase, which callbacks do not see."""
 
     def status(self, status: MeshStatus) -> None:
-        """Callbacks do not see it. It comes every second, so a checkpoint may have arrived since the last one."""
+        """Pass on checkpoints that have arrived meanwhile. This is called every second; callbacks get no status."""
         self._tell_checkpoints()
 
     def incident(self, incident: Incident) -> None:
-        """Callbacks see the events of which it consists."""
+        """Ignore an incident. Callbacks see the events of which it consists."""
 
     def commit(self, record: CommitRecord) -> None:
-        """Take a committed step. The closing one only validates."""
+        """Pass a committed step to the callbacks. A run's closing commit only validates, and yields no `Step`."""
         self.trains = True
         if self._first_slot is None:
             self._first_slot = record.slot
@@ -130,7 +135,7 @@ class Watcher:
             self._tell_checkpoints()
 
     def event(self, event: ReportedEvent) -> None:
-        """Take an event."""
+        """Pass an event to the callbacks, and note what it says about padding, handovers and checkpoints."""
         self._padding_share = padding_after(event, self._padding_share)
         self.is_handed_over |= event.name == RunHandedOver.__name__
         if event.name == CheckpointSkipped.__name__:
@@ -170,13 +175,13 @@ class Watcher:
         if self._run is None:
             return
         config, folder, telemetry = self._run
-        if code and self._outcome == "finished":
+        if code and self._outcome == "finished":  # all steps are trained, so saving or reporting has failed
             why = why_not_saved(telemetry.events(), final_commit(config, telemetry.events())) or "it was not completed"
             self.failure = f"The final checkpoint is missing from {config.checkpoint.url}: {why}"
             if telemetry.report_problem:
                 self.failure = f"The report in {folder} is not complete: {telemetry.report_problem}"
         report: dict[str, Any] = {}
-        with contextlib.suppress(OSError, ValueError):  # `failure` says it
+        with contextlib.suppress(OSError, ValueError):  # `failure` explains a missing report
             report = json.loads((folder / "report.json").read_bytes())
         outcome = OUTCOMES[code]
         self._find_checkpoints(has_ended=True)
@@ -191,8 +196,8 @@ def _store_with_model(config: RunConfig) -> str | None:
     """Return the run's store if it has a checkpoint of the run, or the one that the run has begun with."""
     settings = config.checkpoint
     with contextlib.suppress(ValueError):
-        for one in catalog(Store.open(settings.url)):
-            is_good = one.state is CheckpointState.GOOD
-            if is_good and one.manifest and (one.manifest.run == config.run_id or settings.resume == settings.url):
+        for entry in catalog(Store.open(settings.url)):
+            is_good = entry.state is CheckpointState.GOOD
+            if is_good and entry.manifest and (entry.manifest.run == config.run_id or settings.resume == settings.url):
                 return settings.url
     return None

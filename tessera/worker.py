@@ -1,6 +1,10 @@
-"""The child process of a call: does one job, and tells the caller what happens. `child_process.py` is the other side.
+"""The child process in which an API call such as `tessera.train` or `tessera.export` does its work.
 
-python -m tessera.worker SOCKET REQUEST
+`child_process.py` starts it with a request file that names one *job* and its arguments. While the job runs, output,
+steps and events go to the caller as lines of JSON. The last message has the job's value or its error. The caller sends
+only `stop` and `continue`.
+
+    python -m tessera.worker SOCKET REQUEST
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ from tessera.source_process import source_writer
 from tessera.watcher import Watcher
 
 MAX_WAITING = 100_000
-"""Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
+"""The most messages that queue up for slow callbacks. Then the driver blocks, but the participants never do."""
 PATHS = ("path", "place", "base", "folder", "file", "participants", "trial")
 """The arguments of jobs that name a file or a folder."""
 
@@ -65,12 +69,15 @@ MODEL_PLACE: Hook[Callable[[str, int, int | None], str]] = Hook("orchestrator", 
 
 
 class Caller(io.TextIOBase):
-    """The process that has made the call. What is written to it is shown there."""
+    """The connection to the process that has made the call. Text that is written to it is printed there.
+
+    With `in_lockstep`, the job pauses after each step until the caller has run its callbacks.
+    """
 
     def __init__(self, channel: socket.socket, *, in_lockstep: bool, ray: Mapping[str, Any] | None = None) -> None:
         super().__init__()
         self.ray = ray
-        """Its arguments of `ray.init`, if it is connected to Ray."""
+        """The caller's arguments of `ray.init`, if it is connected to Ray."""
         self.watcher = Watcher(CallbackList(), self._forward)
         self._channel = channel
         self._in_lockstep = in_lockstep
@@ -123,6 +130,7 @@ class Caller(io.TextIOBase):
                 self._channel.sendall(line)
 
     def _listen(self) -> None:
+        """Read the caller's commands. If the socket closes, the caller is gone: stop the job, unless it is stopping."""
         with contextlib.suppress(OSError):
             for line in self._channel.makefile("rb"):
                 if line == b"stop\n":
@@ -134,7 +142,11 @@ class Caller(io.TextIOBase):
         self._continued.release()
 
     def _stop(self) -> None:
-        """Stop a training run between two steps. Interrupt all else, and the wait for the last checkpoint."""
+        """Stop a run that trains between two steps, with a last checkpoint.
+
+        Any other job, and a second request, raises KeyboardInterrupt in the main thread. That also ends the wait for
+        the last checkpoint.
+        """
         self._stops += 1
         if self._stops == 1 and self.watcher.trains:
             self.watcher.stop()
@@ -243,12 +255,12 @@ JOBS: dict[str, Callable[..., object]] = {
 
 
 def _train(caller: Caller, request: Mapping[str, Any]) -> None:
-    """Raises ValueError, and RunError."""
+    """Run one of the jobs that train: `simulate`, `train`, `reference` or `host`. Raises ValueError and RunError."""
     command = request["job"]
     settings = request["arguments"]
     options = settings.pop("options", None)
     run: Run
-    if options:
+    if options:  # only `host` has them
         config, run = HOST.require("tessera.host")(options, warn=caller.warn, **settings)
     else:
         config = _config(caller, **settings, command=command)
@@ -258,8 +270,9 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     config = prepared(config, source_writer(command, config, caller.ray), places=places)
     if command == "train" and caller.ray and not config.ray.address:
         config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=caller.ray["address"]))
-    if not config.run_id and config.site.starts_all:  # the id of a Ray job would be that of all its calls
-        # The trials of a sweep begin in the same second.
+    if not config.run_id and config.site.starts_all:
+        # Choose an id here, since all calls in one Ray job would get the job's id. The random suffix tells apart the
+        # trials of a sweep, which begin in the same second.
         config = dataclasses.replace(config, run_id=f"{run_name()}-{secrets.token_hex(2)}")
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file = cast(IO[str], caller)
@@ -274,10 +287,12 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:
     """Return the command that does the same, for the report."""
-    given = [
-        f"{key}={one if isinstance(one, str) else json.dumps(one)}" for layer in layers for key, one in layer.items()
+    overrides = [
+        f"{key}={value if isinstance(value, str) else json.dumps(value)}"
+        for layer in layers
+        for key, value in layer.items()
     ]
-    return shlex.join(["tessera", command, *(["--config", path] if path else []), *given, *arguments])
+    return shlex.join(["tessera", command, *(["--config", path] if path else []), *overrides, *arguments])
 
 
 def _named_paths(arguments: Mapping[str, Any]) -> Iterator[str]:
@@ -288,7 +303,7 @@ def _named_paths(arguments: Mapping[str, Any]) -> Iterator[str]:
 
 def main() -> None:
     """Do the job of the request, and answer with its value or its error."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may ignore it
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a caller that ignores SIGINT passes that on to us
     prepare_own_process()
     channel = socket.socket(fileno=int(sys.argv[1]))
     request = json.loads(Path(sys.argv[2]).read_bytes())
