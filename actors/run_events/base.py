@@ -1,4 +1,9 @@
-"""The base of all run events: a kind for programs, typed fields, and one sentence for people."""
+"""The base of all run events: a kind for programs, typed fields, and one sentence for people.
+
+A participant or the driver reports a *run event* when something happens that a user may want to know, such as a lost
+member or a finished checkpoint. Events appear in the terminal, the report and callbacks. The other files of this folder
+declare them, by topic, with `@event(kind, severity)`.
+"""
 
 from __future__ import annotations
 

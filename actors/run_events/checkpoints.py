@@ -1,4 +1,9 @@
-"""Run events of whole checkpoints in the run's store."""
+"""Run events about writing, keeping and loading the checkpoints in a run's store.
+
+Replicas each write a *part* of a checkpoint, which is complete once its manifest is written. Without a shared store,
+members keep copies of its files on their own disks, as *keepers*. A *sealed* checkpoint is encrypted, and can be loaded
+only when enough *trustees*, who hold shares of its keys, have answered.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +142,7 @@ class TrusteesAwaited(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """A club's members answer by being on, and need no command."""
+        """The template, without its advice to run a command if the trustees are members that only need to be on."""
         if not self.members_off:
             sentence = super().sentence
             return sentence.rpartition(". Trustees answer")[0] if self.are_members else sentence

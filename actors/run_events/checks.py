@@ -1,4 +1,9 @@
-"""Events of checking work."""
+"""Run events about members whose work is found wrong, or is disputed.
+
+To check a member, a *witness* orders other replicas of its stage, the *twins*, to recompute one of its microbatches.
+With enough signed evidence the member is *convicted*, which removes it until the owner pardons it. Otherwise the
+dispute is only reported. A *part* is one replica's contribution to its stage's average.
+"""
 
 from __future__ import annotations
 

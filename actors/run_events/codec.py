@@ -1,4 +1,8 @@
-"""Run events about the codec of a run from a pretrained model."""
+"""Run events that tell how much the codec harms a pretrained model.
+
+A codec compresses what travels between stages. A check computes the same microbatches with it and without it (*dense*),
+and `codec_checked` turns the two losses into a note or a warning.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class CodecChecked(RunEvent):
 
     @property
     def excess(self) -> float:
-        """Relative to the loss without the codec."""
+        """The fraction by which the codec raises the loss."""
         return self.loss / self.dense_loss - 1 if self.dense_loss else 0.0
 
     @property

@@ -1,4 +1,7 @@
-"""Run events that say where something has gone wrong: tracebacks, stacks, and the origin of a NaN."""
+"""Run events that say where something has gone wrong: tracebacks, stacks, and the origin of a NaN.
+
+A user's *part* is custom code that the config names, such as a block or a loss.
+"""
 
 from __future__ import annotations
 
@@ -72,15 +75,17 @@ class NotFiniteTraced(RunEvent):
 
 
 def microbatch_name(step: int, index: int, *, is_training: bool) -> str:
-    """Return words for a microbatch. They count from 1, as a step's line and `tessera data` do."""
-    return f"{f'step {step + 1}' if is_training else f'the validation after step {step}'}, microbatch {index + 1}"
+    """Name a microbatch for the user. The numbers count from 1, as in a step's line and in `tessera data`."""
+    when = f"step {step + 1}" if is_training else f"the validation after step {step}"
+    return f"{when}, microbatch {index + 1}"
 
 
 def sample_numbers(numbers: Sequence[int]) -> str:
-    """Return words for samples, counted from 1."""
+    """Name samples for the user, counted from 1: `sample 3`, `samples 3, 7` or `samples 3 to 9`."""
     if len(numbers) > 2 and numbers[-1] - numbers[0] == len(numbers) - 1:
         return f"samples {numbers[0] + 1} to {numbers[-1] + 1}"
-    return f"sample{'s' * (len(numbers) != 1)} {', '.join(str(number + 1) for number in numbers)}"
+    noun = "sample" if len(numbers) == 1 else "samples"
+    return f"{noun} {', '.join(str(number + 1) for number in numbers)}"
 
 
 def traceback_behind(failure: str, events: Sequence[Mapping[str, Any]]) -> str:

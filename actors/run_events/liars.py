@@ -1,4 +1,8 @@
-"""Run events about `consensus.liars`, which holds only while the committed view has enough voters."""
+"""Run events that say whether a run has enough voters for `consensus.liars`.
+
+A *liar* is a voter that breaks the protocol (a Byzantine fault). Tolerating f liars takes 3f + 1 voters in the
+committed view. With fewer, the run goes on, but tolerates none.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,16 @@
-"""Events of the membership protocol: members that join, leave and die, and views that differ."""
+"""Events of the membership protocol: members that join, leave and die, and views that differ.
+
+The protocol is gossip in the style of SWIM. Members probe each other, *suspect* one that does not answer, and later
+declare it dead. A member *refutes* that by raising its *incarnation*, a counter of its own. In a *push-pull*, two
+members exchange their whole lists. A *view* here is one participant's own list of members, not the decided one.
+"""
 
 from __future__ import annotations
 
 from actors.run_events.base import RunEvent, Severity, event
 
 MAX_NAMES = 8
-"""Names that a sentence lists."""
+"""The most names that a sentence lists."""
 
 
 @event("joined")

@@ -125,7 +125,7 @@ class RunRestarted(RunEvent):
     """The commit from which it continues."""
     steps_lost: int
     participants: tuple[str, ...] = ()
-    """Those that have ended."""
+    """The participants that have ended."""
 
     @property
     def sentence(self) -> str:

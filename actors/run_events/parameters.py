@@ -1,4 +1,8 @@
-"""Run events of a stage's parameters on their way to a replica that is behind."""
+"""Run events about a replica that catches up with its stage.
+
+A replica that is new, restarted or behind needs the stage's *state* of some commit: its parameters and optimizer state.
+It fetches that from other replicas, the *providers*, or restores it from a snapshot or a checkpoint.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Run events of one participant's process: how it takes part, and what it refuses."""
+"""Run events that a participant reports about itself and its peers.
+
+They cover joining and leaving, its access to the training data (the *corpus*), messages that it refuses or drops, its
+shards with their devices and memory, and its direct links.
+"""
 
 from __future__ import annotations
 
@@ -229,7 +233,7 @@ class DevicesChosen(RunEvent):
 
     participant: str
     devices: str
-    """The names of the devices, and the type that they compute with."""
+    """The names of the devices, and the dtype that they compute with."""
     advice: str = ""
 
     @property

@@ -1,4 +1,8 @@
-"""Run events of a leader's plans: work that is repeated, members that are excluded, stages that are assigned."""
+"""Run events about how the leader plans steps and repairs them.
+
+During a step, the leader excludes members that fail, and has lost microbatches computed again. It also assigns stages
+to joiners, moves replicas to other stages, and proposes a rollback if a stage has lost all its replicas.
+"""
 
 from __future__ import annotations
 
@@ -140,7 +144,7 @@ class ReplicaMoved(RunEvent):
     before: float
     """Tokens/s of the slowest stage."""
     after: float
-    """The same, as predicted after the move."""
+    """Tokens/s of the slowest stage, as predicted after the move."""
 
     @property
     def sentence(self) -> str:

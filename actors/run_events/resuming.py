@@ -1,4 +1,8 @@
-"""Run events of a resume: the checkpoint that it takes, what it changes, and what it gives up."""
+"""Run events of a resume: the checkpoint that it takes, what it changes, and what it gives up.
+
+*Trustees* hold shares of the keys of encrypted checkpoints, and the *threshold* is how many of them can open one. In
+preference tuning, the *reference* is the model whose scores of the preference pairs the training compares with.
+"""
 
 from __future__ import annotations
 

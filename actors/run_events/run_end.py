@@ -34,7 +34,7 @@ class RunStopping(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """A stop for a restart is no end."""
+        """Announce the end of the run, unless the driver only stops it to start it again."""
         return RESTART if self.reason == RESTART else f"the run writes a last checkpoint, and ends: {self.reason}"
 
 

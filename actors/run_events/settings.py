@@ -29,11 +29,12 @@ class SettingNotApplied(RunEvent):
 
     @property
     def line(self) -> str:
-        """What a command prints that has no run to report to."""
+        """The warning as a line to print, for a command that has no run to report it to."""
         return f"Warning: {self.sentence}."
 
 
 def _written(value: object) -> str:
+    """Format a value as a user would write it in a setting, on one line."""
     if isinstance(value, list):
         return f"[{', '.join(map(_written, value))}]"
     if isinstance(value, bool | dict):

@@ -1,4 +1,8 @@
-"""Run events about shares of the model."""
+"""Run events about the limit on how much of the model one party gets to see.
+
+A party's *share* is the fraction of the model in all stages that it holds or has held, its *holdings*.
+`layout.max_model_share` limits it. Holdings are recorded, so that they still count after a resume.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Run events about changed settings and spikes of the loss."""
+"""Run events about changes of course during a training.
+
+The owner can change (*steer*) settings with `tessera set`. The run itself skips samples after a *spike*, a sudden jump
+of the loss, and after a microbatch whose values are not finite.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Run events of a participant's own disk. None of them ends the training."""
+"""Run events of a participant's own disk. None of them ends the training.
+
+The disk has snapshots, the run's decisions, and the *acceptor state*: what this voter has promised and accepted in
+Paxos, the protocol that agrees on each step. A restarted voter needs it, so as not to contradict its earlier votes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run events about outputs that fail or fall behind."""
+"""Run events about outputs of the telemetry, such as wandb or the journal of events, that fail or fall behind."""
 
 from __future__ import annotations
 

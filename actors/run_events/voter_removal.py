@@ -1,4 +1,8 @@
-"""Run events of a driver that removes lost voters without a person."""
+"""Run events of a driver that removes lost voters automatically.
+
+A run that has lost its quorum cannot commit. With `mesh.remove_voters_after_s`, the driver waits that long, and then
+signs the removal of the lost voters with the owner's key, as `tessera remove-voters` would.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Run events of a stage's pretrained weights on their way to a participant."""
+"""Run events of a stage's pretrained weights on their way to a participant.
+
+A participant gets them from `model.pretrained`. If it cannot, it fetches the *frozen* weights, which training does not
+change, from other replicas of its stage, the *providers*.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ class WeightsDownloading(RunEvent):
     files: int
     """The number of files that hold tensors of its stage."""
     size_bytes: int = 0
-    """This many bytes of its stage are here."""
+    """The bytes of its stage that it has so far."""
     total_bytes: int = 0
 
     @property
