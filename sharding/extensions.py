@@ -6,7 +6,8 @@ The core declares a hook beside the code that calls it:
 
 A folder of that package fills it with a function `features` in its `driver_hooks.py`, and lists that module in
 `HOOK_MODULES` of its `__init__.py`. These are no entry points, because a Ray job runs from an uploaded checkout in
-which nothing is installed. Removing an extension's folder therefore removes what it adds.
+which nothing is installed. Removing an extension's folder therefore removes what it adds. Extensions may import each
+other, as clubs import tickets, so those that build on a removed one have to go with it.
 
 A hook's modules are imported when it is first used. One that every run or command uses has to be light: it imports
 its extension's libraries only once it has found that they are needed.

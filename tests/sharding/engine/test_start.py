@@ -17,7 +17,7 @@ from sharding.plan.partition import partition
 model = ModelConfig(vocab_size=9, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=8)
 for offload in ("none", "cpu"):
     local = LocalConfig(device="cpu", dtype="bf16", offload=offload)
-    StageEngine(EngineSpec(model, partition(model, 2)[0], OptimizerConfig(), 0, 1, local))
+    StageEngine(EngineSpec(model=model, stage=partition(model, 2)[0], optimizer=OptimizerConfig(), local=local))
     print(*(name for name in ("deepspeed", "sympy", "torch._dynamo", "transformers") if name in sys.modules), end=";")
 """
 
