@@ -36,6 +36,7 @@ from orchestrator.data.tokens.tokenizer import (
     TEXT_BEGINNING,
     TOOL_TEMPLATE,
     SubwordTokenizer,
+    fingerprint_of,
 )
 from sharding.pretrained.hub import CONFIG, MAX_JSON_BYTES, PretrainedError, folder_names, model_file
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
@@ -87,10 +88,12 @@ class TokenizerFiles:
 
     def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
         """Return the files with the definition that has a run's stored fingerprint, and else as they are."""
-        definition = self.earlier.with_fingerprint(fingerprint)
-        if definition is None:
+        if not fingerprint:
             return self
-        return replace(self, definition=definition)
+        for definition in self.earlier.all():
+            if fingerprint_of(definition) == fingerprint:
+                return replace(self, definition=definition)
+        return self
 
     def identity(self) -> str:
         """Return a hash of the content."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orchestrator.data.tokens.tokenizer import fingerprint_of
-
 
 @dataclass(frozen=True)
 class EarlierDefinitions:
@@ -16,11 +14,6 @@ class EarlierDefinitions:
     with_fewer_tokens: str = ""
     """The one that adds only the tokens which tokenizer_config.json lists."""
 
-    def with_fingerprint(self, fingerprint: str) -> str | None:
-        """Return the definition that a run with this stored fingerprint has used; None if it is none of these."""
-        if not fingerprint:
-            return None
-        for definition in (self.split_by_class, self.with_fewer_tokens):
-            if definition and fingerprint_of(definition) == fingerprint:
-                return definition
-        return None
+    def all(self) -> list[str]:
+        """Return those that differ from today's."""
+        return [definition for definition in (self.split_by_class, self.with_fewer_tokens) if definition]
