@@ -1,7 +1,10 @@
-"""Brings evidence to a decision, also if the accused member leads, and does the same for the owner's pardons.
+"""Gets a member *convicted*, and so barred from the run, once signed evidence proves its work wrong.
 
-The voters decide on a signed pardon between two rounds. The old evidence is then void, but new wrong work convicts the
-member again.
+`Witness` and `PartAccusations` hand in the evidence. It is sent to the leader and the voters until a decision convicts
+the member. If the accused member is the leader, it is replaced first.
+
+The run's owner can lift a conviction with a signed *pardon*, on which the voters decide between two rounds. The old
+evidence is then void, but new wrong work convicts the member again.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class Convictions(Part):
 
     @on_message(Accusation)
     def accused(self, peer: str, message: Accusation) -> None:
-        """Take evidence if it convicts."""
+        """Keep evidence if it proves a member wrong, and press for the conviction."""
         context = self._context
         evidence = message.evidence
         if evidence.peer in self.evidence:
@@ -61,14 +64,17 @@ class Convictions(Part):
 
     @on_timer("evidence")
     def press(self, timer: str = "", text: str = "") -> None:
-        """Tell those who decide, again after each heartbeat, and see to it that the leader can act."""
+        """Send all evidence to the leader, and own evidence to the voters, too. Repeat that after each heartbeat.
+
+        A leader that is accused itself stops, and the others replace it.
+        """
         context = self._context
         me = self._context.me.peer_id
         if not self.evidence:
             return
         context.timeouts.after(context.now, ("evidence",), context.setup.heartbeat_s, "")
         for accused, evidence in self.evidence.items():
-            voters = {one.peer_id for one in context.view.voting} if accused in self._own else set()
+            voters = {voter.peer_id for voter in context.view.voting} if accused in self._own else set()
             for peer in sorted((voters | {context.leader.peer_id}) & context.peers.reachable - {me}):
                 context.send(peer, Accusation(evidence))
         if context.leader.peer_id not in self.evidence:
@@ -80,7 +86,7 @@ class Convictions(Part):
 
     @on_message(GrantPardon)
     def pardoned(self, peer: str, message: GrantPardon) -> None:
-        """The owner's participant passes a pardon on to all who may lead."""
+        """Keep a valid pardon until it is decided. The owner's participant passes it on to all who may lead."""
         context = self._context
         if not is_valid(context, message.pardon):
             context.ignore("a pardon that is not the owner's, or for no conviction")
@@ -101,8 +107,8 @@ class Convictions(Part):
             context.process.leaving |= peer == context.me.peer_id
             if (member := change.view_before.member(peer)) is not None:
                 context.peers.names[peer] = member.name
-            for evidence in decision.evidence:  # one that has missed that decision does not know step and grounds
+            for evidence in decision.evidence:  # only the convicting decision has the step and the grounds
                 if evidence.peer == peer:
                     context.notify(MemberConvicted(decision.step, context.name(peer), peer, grounds(evidence)))
-        self.evidence = {peer: one for peer, one in self.evidence.items() if proves(context.proofs, decision, one)}
+        self.evidence = {peer: kept for peer, kept in self.evidence.items() if proves(context.proofs, decision, kept)}
         self._own &= self.evidence.keys()

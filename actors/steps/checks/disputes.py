@@ -1,4 +1,10 @@
-"""Differences that convict nobody, as in a stage of two replicas. The owner is told, and lasting ones end the run."""
+"""Reports *disputes*: differences between the results of replicas that do not prove which of them is wrong.
+
+`Witness` and `PartAccusations` call it when a check ends that way, as in a stage of two replicas. A dispute is about a
+pass that another replica (a *twin*) has recomputed, or about the size of a replica's *part* of the average. The run's
+owner is told by an event. If two replicas keep disagreeing, the run ends. In an open run, the word of a *contributor*,
+an untrusted member, needs a second witness.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +21,17 @@ from actors.steps.shared.verdict import accusers_needed
 REMINDER_STEPS = 100
 """A dispute about one member is told once in this many steps."""
 MAX_NAMED = 8
+"""A dispute names at most this many disagreeing replicas."""
 MAX_UNCONFIRMED = 3
 """An honest witness has one wrong neighbour at most. Disputes about more members in one round are a fault."""
 LASTING_PASSES = 3
-"""Two replicas that disagree in this many checks in a row end the run. A single glitch does not."""
+"""Two replicas that disagree in this many checks in a row end the run. A single error does not."""
 LASTING_PARTS = 5
-"""The same for their parts in this many commits in a row, of which a loss spike explains one or two."""
+"""Two replicas whose parts disagree in this many commits in a row end the run. A loss spike explains one or two."""
 
 
 class Disputes(Part):
-    """Passes disputes to other members, as the owner does not see the events of a guest."""
+    """Counts disputes and passes them to other members, as the owner does not see the events of a guest's machine."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -36,11 +43,12 @@ class Disputes(Part):
         """(Member, whether it is about its parts) -> the steps of its disputes since it last agreed with its twin."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Forget disputes about those that are gone, or convicted."""
+        """Forget disputes about members that are gone, and end the series that a decision interrupts."""
         context = self._context
         for peer in [peer for peer in self.told if context.view.member(peer) is None]:
             del self.told[peer]
         for peer, of_parts in list(self._in_a_row):
+            # Parts have agreed if a step has ended without a dispute about them.
             has_agreed = of_parts and change.next_step and self._in_a_row[peer, of_parts][-1] != change.before.step
             if has_agreed or change.rolled_back or change.convicts or context.view.member(peer) is None:
                 del self._in_a_row[peer, of_parts]
@@ -56,7 +64,7 @@ class Disputes(Part):
         return context.is_trusted and len(context.view.replicas(stage)) <= accusers_needed(context.decision)
 
     def agreed(self, peer: str) -> None:
-        """A twin has confirmed a member's pass."""
+        """End a member's series of disputed passes, because a twin has confirmed one."""
         self._in_a_row.pop((peer, False), None)
 
     def unsettled(self, peer: str, other: str, stage: int, *, of_parts: bool = False) -> None:
@@ -65,7 +73,7 @@ class Disputes(Part):
         if not self.is_stalemate(stage):
             return
         steps = self._in_a_row.setdefault((peer, of_parts), [])
-        if not (of_parts and context.step in steps):
+        if not (of_parts and context.step in steps):  # parts count once a step
             steps.append(context.step)
         if len(steps) >= (LASTING_PARTS if of_parts else LASTING_PASSES):
             names = " and ".join(sorted(map(context.name, (peer, other))))
@@ -76,9 +84,9 @@ class Disputes(Part):
             )
 
     def report(self, peer: str, others: tuple[str, ...], *, of_parts: bool = False, in_round: bool = False) -> None:
-        """This participant has seen that a member and others of its stage disagree."""
+        """Tell the owner and other members that `others` disagree with `peer`, unless that was told recently."""
         context = self._context
-        # What a twin says is a statement like any other.
+        # The trust policy decides whether a twin's word counts, as it does for any other accusation.
         heard = [other == context.me.peer_id or self._hear(other, peer) for other in others]
         if any(heard) and self._is_news(peer) and peer not in context.checks.evidence:
             dispute = Dispute(peer, others[:MAX_NAMED], of_parts, in_round)
@@ -92,7 +100,7 @@ class Disputes(Part):
 
     @on_message(Dispute)
     def disputed(self, sender: str, message: Dispute) -> None:
-        """Take a founder's dispute. Of a contributor's, only the names count that others have given, too."""
+        """Tell the owner of another member's dispute. From a contributor, only names count that others give, too."""
         context = self._context
         if not context.trust.needs_second_witness(sender):
             self._tell_owner(sender, message)
@@ -111,15 +119,19 @@ class Disputes(Part):
         return self._context.trust.hear(witness, peer, Fault.WRONG, has_cost=False)
 
     def _hear_of_twin(self, witness: str, twin: str) -> bool:
-        """A dispute accuses a twin, too: of a false finding."""
+        """Note that a dispute also accuses the twin, of a false finding. Return whether that counts."""
         return self._context.trust.hear(witness, twin, Fault.FALSE_CLAIM, has_cost=False)
 
     def _tell_owner(self, sender: str, message: Dispute) -> None:
-        """Nothing proves what the sender says, so the event names it."""
+        """Emit the event of a dispute. It names the sender, because nothing proves what the sender says."""
         context = self._context
         others = message.others[:MAX_NAMED]
-        if all(context.view.member(one) for one in (message.peer, *others)) and self._is_news(message.peer):
+        if all(context.view.member(peer) for peer in (message.peer, *others)) and self._is_news(message.peer):
             self.told[message.peer] = (context.step, others)
-            kind = PartDisputed if message.of_parts else RoundDisputed if message.in_round else WorkDisputed
+            kind: type[PartDisputed | RoundDisputed | WorkDisputed] = WorkDisputed
+            if message.of_parts:
+                kind = PartDisputed
+            elif message.in_round:
+                kind = RoundDisputed
             names = tuple(map(context.name, others))
             context.notify(kind(context.step, context.name(message.peer), names, context.name(sender)))

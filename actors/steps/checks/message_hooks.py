@@ -1,4 +1,8 @@
-"""Who may send the messages of a check; see `actors.steps.sender_rules`."""
+"""Says who may send each message of a spot check, and to whom; see `actors.steps.sender_rules`.
+
+A neighbour of the checked member, the *witness*, signs an order that names the *twin*, the replica that recomputes the
+pass. A message with such an order is accepted only between the participants that the order names.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ def order_error(
     )
     if not (exists and order.step_id == message.step_id and len(order.seed) == SEED_BYTES):
         return "there is no such pass"
-    if order.witness not in order.neighbours[order.stage == 0 :] or order.checked == order.twin:
+    possible_witnesses = order.neighbours[1:] if order.stage == 0 else order.neighbours  # an origin is no witness
+    if order.witness not in possible_witnesses or order.checked == order.twin:
         return "its witness is no neighbour of the member that is checked, or its twin is that member"
     match message:
         case CheckRequest():
@@ -44,10 +49,11 @@ def order_error(
             fits = sender == order.twin and (me in order.neighbours or (order.is_unsigned and me == order.checked))
             fits = fits and order.stage in context.decision.assignments.get(sender, ())
         case Recorded(boundary=boundary):
+            # The earlier neighbour sends what has crossed boundary `stage - 1`, and the later one boundary `stage`.
             fits = me == order.twin and (sender, boundary - order.stage) in zip(order.neighbours, (-1, 0), strict=False)
         case PassSigned():
             fits = (sender, me) == (order.checked, order.twin)
-        case _:
+        case _:  # RecordMissing
             fits = me == order.twin and sender in (*order.neighbours, order.checked if order.is_unsigned else "")
     if not fits:
         return "the check does not concern these two participants"

@@ -1,4 +1,12 @@
-"""Messages of a check. The member that is checked passes none on. Only inside one cluster does it get any."""
+"""The messages of a spot check, in which a replica recomputes a pass of another replica of its stage.
+
+The *witness*, a neighbour of the checked member on a route, sends a `CheckRequest` to the *twin*, which recomputes. The
+twin sends a `RecordRequest` to the other neighbour, gets the pass's tensors from both as `Recorded`, and replies with a
+`CheckResult`. An *answer* is the member's signature on the hashes of a pass's inputs and output. The last four messages
+spread accusations and disputes, also about a replica's *part*, its contribution to the stage's average.
+
+The checked member passes no message of a check on. Only inside one cluster does it get any.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +33,7 @@ class CheckOrder:
     seed: bytes
     """The seed of the random projections."""
     signature: bytes = b""
-    """The witness's. Without it, the other neighbour gives the twin nothing."""
+    """The witness's signature. Without it, the other neighbour gives the twin nothing."""
     is_routine: bool = False
     """Whether nothing speaks against the member so far, so that the check is not worth a swap of the twin's weights."""
     is_unsigned: bool = False
@@ -38,8 +46,9 @@ class CheckOrder:
 
     @property
     def neighbours(self) -> tuple[str, ...]:
-        """Who has given it its input, and who has got its activation, if it has sent one."""
-        return (self.route.origin, *self.route.replicas)[self.stage : self.stage + 3 : 2]
+        """The sender of the checked member's input and, except at the last stage, the receiver of its activation."""
+        hops = (self.route.origin, *self.route.replicas)  # the checked member is at `stage + 1`
+        return hops[self.stage : self.stage + 3 : 2]
 
 
 @dataclass(frozen=True)
@@ -71,10 +80,10 @@ class Recorded(StepMessage, CopiedPass):
     step_id: int
     order: CheckOrder
     boundary: int
-    """-1 for token ids."""
+    """The boundary that the message has crossed; -1 for the token ids that enter stage 0."""
     is_gradient: bool
     answer: SignedAnswer | None = None
-    """If the member that is checked has sent it."""
+    """The checked member's answer, if that member has sent the message."""
 
     @property
     def checked_stage(self) -> int:

@@ -1,4 +1,7 @@
-"""Builds the parts that check work at one participant."""
+"""Builds the parts of the step protocol that check work, once for each participant of a run that has checks.
+
+The package's docstring says how they work together.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from actors.steps.shared.step_state import StepContext
 
 
 def checking_parts(context: StepContext, core: CoreParts) -> tuple[Part, ...]:
-    """Return the parts, and let them watch passes and averages."""
+    """Build and return the parts, and attach them to the stage's passes and averages."""
     records = Records(context)
     convictions = Convictions(context, core.leader, core.election)
     disputes = Disputes(context)
@@ -33,6 +36,8 @@ def checking_parts(context: StepContext, core: CoreParts) -> tuple[Part, ...]:
 
 
 class _Findings(CheckFindings):
+    """Shows the core the pending evidence, the disputes and the pending pardon, as `context.checks`."""
+
     def __init__(self, convictions: Convictions, disputes: Disputes) -> None:
         self._convictions = convictions
         self._disputes = disputes

@@ -1,11 +1,15 @@
-"""What has crossed this participant's boundaries: it signs what it sends, checks the signatures of what it gets, and
-keeps both for twins. So a check needs nothing from the member that is checked, which cannot refuse it.
+"""Keeps the tensors that cross this stage's boundaries, so that a neighbour's pass can be recomputed as a spot check.
+
+`Witness` calls it for each training tensor. It signs what leaves, verifies the signatures of what arrives, and keeps
+both in a `Record`. Such a signature on the hashes of a pass's inputs and output is an *answer*. A *twin*, the replica
+that recomputes a pass, gets the records of the checked member's two neighbours. So a check needs nothing from that
+member, which cannot refuse it.
 
 Hashes and copies of large tensors take time. So in a step that begins without any twin, nothing is signed or kept.
 
-Inside one cluster, the checks look for faulty hardware and not for lies. So the records are kept, mostly as handles,
-but a member hashes and signs a pass only when a twin asks for it. Once a guest joins, passes are signed as in other
-runs, and their tensors take the encrypted links.
+Inside one cluster, the checks look for faulty hardware and not for lies. So the records are kept, mostly as *handles*
+that refer to tensors on a device, but a member hashes and signs a pass only when a twin asks for it. Once a *guest*
+joins from outside the cluster, passes are signed as in other runs, and their tensors take the encrypted links.
 """
 
 from __future__ import annotations
@@ -25,27 +29,27 @@ from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.verdict import is_signed, signed
 
-# Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory.
+# Limits on the records of finished microbatches. With fewer, more checks find nothing to compare; more take memory.
 MAX_RECORDS = 256
 MAX_BYTES = 256 << 20
 MIN_RECORDS = 4
 
 MAX_WAITING = 16
-"""Twins that wait for a gradient, or for token ids."""
+"""The limit on the checks that wait for one gradient, for one pass's signatures, or for token ids."""
 
 
 def copied(tensors: Tensors) -> Tensors:
-    """Return tensors that can be kept: a link is not read while too many of its messages are."""
+    """Copy received tensors in order to keep them: a link is not read while too many of its messages are held."""
     return tuple(array.copy() for array in tensors)
 
 
 @dataclass
 class Crossing:
-    """One message."""
+    """The tensors of one message that has crossed a boundary of this stage."""
 
     tensors: Tensors = ()
     answer: SignedAnswer | None = None
-    """If a neighbour has sent it."""
+    """The sender's signed answer, if the message has come from a neighbour."""
 
     @cached_property
     def digest(self) -> bytes:
@@ -55,12 +59,13 @@ class Crossing:
 
 @dataclass
 class Record:
-    """One microbatch on one route."""
+    """The four messages of one microbatch's pass through this stage, on one route."""
 
     route: PlannedRoute
     given: Crossing
     """The stage's input."""
     sent: Crossing = field(default_factory=Crossing)
+    """The stage's activation."""
     gradient: Crossing = field(default_factory=Crossing)
     """The gradient of what was sent."""
     returned: Crossing = field(default_factory=Crossing)
@@ -71,33 +76,34 @@ class Record:
     """The size of the input; see `Computed`, also for the next field."""
     turn: float = -1.0
     is_unsigned: bool = False
+    """Whether the pass is signed only on demand."""
     unsigned_checks: list[CheckOrder] = field(default_factory=list)
     """Checks of this member whose twins wait for its signatures, until the microbatch is done here."""
 
     @property
     def nbytes(self) -> int:
         """The bytes of all tensors in this record."""
-        return sum(
-            array.nbytes for one in (self.given, self.sent, self.gradient, self.returned) for array in one.tensors
-        )
+        crossings = (self.given, self.sent, self.gradient, self.returned)
+        return sum(array.nbytes for crossing in crossings for array in crossing.tensors)
 
 
 class Records(Part):
-    """The training microbatches of the step under way."""
+    """Keeps a `Record` of each training microbatch of the step under way, and serves them to twins."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
         self._open: dict[int, Record] = {}
         self._done: dict[tuple[int, PlanNumber], Record] = {}
-        """The oldest first."""
+        """(Microbatch, plan of its route) -> finished record, the oldest first."""
         self._nbytes = 0
         self._unread: list[tuple[TokensOf, CheckOrder]] = []
+        """The checks whose token ids are being read from the corpus."""
         self._began_with_twins: bool | None = None
         """Whether any stage had a second replica when the step began; None if this process has not seen it begin."""
         self._began_in_one_cluster = context.setup.has_direct_links
 
     def decided(self, change: DecisionChange) -> None:
-        """Forget work that is over."""
+        """Forget the records of work that is over, and note what determines whether the next step is signed."""
         if change.ends_work or change.stage_changed:
             self._open = {}
             self._done = {}
@@ -105,15 +111,15 @@ class Records(Part):
             self._unread = []
         if change.ends_work:
             context = self._context
-            has_missed_one = change.decision.slot != change.before.slot + 1
+            has_missed_decision = change.decision.slot != change.before.slot + 1
             has_twins = any(len(context.view.replicas(stage)) > 1 for stage in range(context.setup.stages))
             # Until a guest has its stage, the others may have begun the step without signatures.
             is_unknown_guest = bool(context.setup.ticket) and context.me.peer_id not in change.decision.assignments
-            self._began_with_twins = None if has_missed_one or is_unknown_guest else has_twins
+            self._began_with_twins = None if has_missed_decision or is_unknown_guest else has_twins
             self._began_in_one_cluster = context.paths.is_one_cluster
 
     def keeps_unsigned(self, message: Forward | Backward, payload: Payload) -> bool:
-        """Keep what arrives of a microbatch that is signed only on demand; return False if it is another one."""
+        """Keep what arrives of a microbatch that is signed only on demand; return False for other microbatches."""
         if message.signed or not self._began_in_one_cluster or self._began_with_twins is False:
             return False
         if isinstance(message, Forward) and message.purpose is not Purpose.TRAIN:
@@ -128,7 +134,7 @@ class Records(Part):
         return True
 
     def is_exempt(self, message: Forward | Backward) -> bool:
-        """Whether a message belongs to a microbatch that nobody signs. Its first stage decides that."""
+        """Whether a message belongs to a microbatch that nobody signs. Stage 0 decides that, and later ones follow."""
         if message.signed or not self._context.is_trusted:
             return False
         if isinstance(message, Backward):
@@ -172,18 +178,23 @@ class Records(Part):
             order = record.waiting.pop()
             self._send(order, order.stage - 1, gradient, is_gradient=True)
 
-    def _answer(self, message: Forward | Backward, stage: int, way: int, output: bytes) -> SignedAnswer | None:
-        """Return the valid answer of the neighbour in `stage`. Its input has to be what its own neighbour has signed,
-        which lies further in direction `way`: else it could sign inputs that no twin will ever get."""
+    def _answer(self, message: Forward | Backward, stage: int, direction: int, output: bytes) -> SignedAnswer | None:
+        """Verify a message's signatures. Return the answer of its sender in `stage`, or None if they are not valid.
+
+        The sender has to sign the hash `output`, and to attach the answer of its own neighbour, one stage further in
+        `direction` (-1 for an activation, 1 for a gradient). That answer's output has to be the sender's input.
+        Otherwise the sender could sign inputs that no twin will ever get.
+        """
         context = self._context
         route = message.route
-        stages = [one for one in (stage, stage + way) if 0 <= one <= context.last_stage]
+        stages = [number for number in (stage, stage + direction) if 0 <= number <= context.last_stage]
         if len(message.signed) != len(stages):
             return None
-        for one, answer in zip(stages, message.signed, strict=True):
-            peer = route.replicas[one]
-            about = (answer.peer, answer.step_id, answer.index, answer.stage, len(answer.inputs), answer.output)
-            if about != (peer, message.step_id, message.index, one, 1 + (way > 0), output):
+        input_count = 2 if direction > 0 else 1  # a backward pass also has the incoming gradient
+        for signer_stage, answer in zip(stages, message.signed, strict=True):
+            peer = route.replicas[signer_stage]
+            claimed = (answer.peer, answer.step_id, answer.index, answer.stage, len(answer.inputs), answer.output)
+            if claimed != (peer, message.step_id, message.index, signer_stage, input_count, output):
                 return None
             if answer.inner_steps < 0 or not is_signed(context.proofs, peer, answer):
                 return None
@@ -191,7 +202,8 @@ class Records(Part):
         first = message.signed[0]
         if first.inner_steps > self._most_inner_steps():
             return None
-        has_input = len(stages) == 2 or (way < 0 and route.origin != first.peer)
+        # The input's hash is empty only for the last stage's gradient, and for token ids that stage 0 has read itself.
+        has_input = len(stages) == 2 or (direction < 0 and route.origin != first.peer)
         return first if has_input == bool(first.inputs[-1]) else None
 
     def _most_inner_steps(self) -> int:
@@ -203,7 +215,7 @@ class Records(Part):
         return context.setup.rounds.length(context.step) if context.is_local(context.step) else 0
 
     def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
-        """Keep what leaves for a neighbour; return what travels with it."""
+        """Keep an outgoing result. Return its signed answer and the answer that came with its input, if any."""
         record = self._open[index]
         if backward:
             record.returned = Crossing(tensors)
@@ -233,11 +245,12 @@ class Records(Part):
         return self._open[index]
 
     def drop(self, index: int) -> None:
-        """No gradient will come for a microbatch, so its record may make room for others."""
+        """Close the record of a microbatch whose gradient will not come, so that it can make room for others."""
         if index in self._open:
             self._close(index)
 
     def _close(self, index: int) -> None:
+        """Sign a record for the twins that wait, file it as finished, and evict the oldest beyond the limits."""
         record = self._open.pop(index)
         while record.unsigned_checks:
             self._sign_for_twin(record.unsigned_checks.pop(), record)
@@ -252,7 +265,7 @@ class Records(Part):
 
     @on_message(RecordRequest)
     def requested(self, peer: str, message: RecordRequest) -> None:
-        """A twin asks; `sender_rules` has checked that a witness has sent it."""
+        """Send a twin what it asks for, or `RecordMissing`. `sender_rules` has verified the witness's order."""
         order = message.order
         if order.is_unsigned and order.checked == self._context.me.peer_id:
             is_here = self._sign_on_demand(order)
@@ -274,17 +287,19 @@ class Records(Part):
         return True
 
     def _sign_for_twin(self, order: CheckOrder, record: Record) -> None:
-        results = {False: record.sent, True: record.returned}
-        ways = [backward for backward, result in results.items() if result.tensors and (order.stage or not backward)]
-        answers = tuple(self._signed_answer(order.index, record, 0, backward=backward) for backward in ways)
-        self._context.send(order.twin, PassSigned(order.step_id, order, answers))
+        answers = []
+        if record.sent.tensors:
+            answers.append(self._signed_answer(order.index, record, inner_steps=0, backward=False))
+        if record.returned.tensors and order.stage != 0:  # stage 0 returns no gradient
+            answers.append(self._signed_answer(order.index, record, inner_steps=0, backward=True))
+        self._context.send(order.twin, PassSigned(order.step_id, order, tuple(answers)))
 
     def hand_over(self, order: CheckOrder) -> bool:
         """Send a twin what has crossed the boundary to the member that is checked; return False if it is not here."""
         context = self._context
         key = (order.index, order.route.plan)
         if (record := self._done.pop(key, None)) is not None:
-            self._done[key] = record  # another twin may need it
+            self._done[key] = record  # now the newest, and evicted last, since another twin may need it
         record = record or self._open.get(order.index)
         if record is None or record.route != order.route:
             return False
@@ -296,6 +311,7 @@ class Records(Part):
             activation = record.sent
             gradient = record.gradient
             boundary = order.stage - 1
+        # A later stage's gradient may still be on its way. `_take_gradient` then sends it on.
         may_wait = order.stage > context.me.stage and len(record.waiting) < MAX_WAITING
         if not activation.tensors or not (gradient.tensors or may_wait):
             return False
@@ -311,6 +327,7 @@ class Records(Part):
         self._context.send(order.twin, message, crossing.tensors)
 
     def _send_tokens(self, order: CheckOrder) -> bool:
+        """Read the token ids for a check of stage 0, and then send them. Return False if that is not possible."""
         context = self._context
         if not (context.held.data_ok and context.has_rows) or len(self._unread) >= MAX_WAITING:
             return False
@@ -326,4 +343,4 @@ class Records(Part):
         """Send token ids to the twins that wait for them."""
         for order in [order for wanted, order in self._unread if wanted == tokens]:
             self._unread.remove((tokens, order))
-            self._context.send(order.twin, Recorded(order.step_id, order, -1, False), tokens)
+            self._context.send(order.twin, Recorded(order.step_id, order, boundary=-1, is_gradient=False), tokens)

@@ -1,4 +1,13 @@
-"""Computing again, uncounted, what another replica of this stage has signed."""
+"""Recomputes another replica's pass, to detect a member that returns wrong results.
+
+A *witness*, the checked member's neighbour on a route, orders the spot check. This replica of the same stage, the
+*twin*, collects the microbatch's inputs and outputs from the neighbouring stages, with the member's *answers*: its
+signatures on their hashes. The shards recompute the pass, which adds nothing to the gradient. For each answer, the twin
+sends the witness a signed *finding* with random projections of both results.
+
+With local steps, replicas take *inner steps* away from the *common weights* of the last commit. Only a comparison with
+the common weights can convict, so a twin that has stepped may have to swap them back in for the check.
+"""
 
 from __future__ import annotations
 
@@ -29,36 +38,43 @@ from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.verdict import FP8_SPREAD, differs, distance, is_signed, signed
 
-# Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.
+# Limits on the open checks of one witness, and on the tensor bytes of all open checks. Further checks are declined.
 MAX_OPEN = 16
 MAX_BYTES = 256 << 20
 
 MAX_ENDED = 1024
-"""Checks whose late messages are known as such."""
+"""How many ended checks are remembered, so that a late message does not open them again."""
 
-# The four messages of a pass: their boundary less the stage, and whether they are gradients.
-GIVEN = (-1, False)
-RETURNED = (-1, True)
-SENT = (0, False)
-GRADIENT = (0, True)
+# The four messages of a pass, as (boundary minus stage, is_gradient): -1 is the boundary before the stage, 0 after it.
+GIVEN = (-1, False)  # the stage's input
+RETURNED = (-1, True)  # the member's gradient of that input
+SENT = (0, False)  # the member's activation
+GRADIENT = (0, True)  # the next stage's gradient of that activation
+
+FORWARD = False
+"""The key of the activation's answer in `_Task.answers`."""
 
 
 @dataclass
 class _Task:
+    """The state of one open check."""
+
     order: CheckOrder
     payloads: dict[tuple[int, bool], Payload] = field(default_factory=dict)
+    """`GIVEN`, `SENT`, `GRADIENT` or `RETURNED` -> the content of that message, once it has arrived."""
     answers: dict[bool, SignedAnswer] = field(default_factory=dict)
-    """Whether it is a gradient -> the answer."""
+    """`is_gradient` -> the member's answer: that for `SENT` if False, and for `RETURNED` if True."""
     is_overdue: bool = False
     awaits_signatures: bool = False
+    """Whether the member has yet to send its answers. Inside one cluster, it signs only on demand."""
     request: Recompute | None = None
-    """The one that the shards have."""
+    """The recomputation that the shards are working on; None while the messages are collected."""
     inner_steps: int = 0
-    """The inner steps of the weights for the first request."""
+    """The inner steps of the weights with which `findings` are computed; 0 for the common weights."""
     may_swap: bool = False
     """Whether the pass is computed again with the common weights if the first result is suspicious."""
     findings: list[tuple[SignedAnswer, TwinFinding]] = field(default_factory=list)
-    """The findings after the first request; not signed."""
+    """The findings of the recomputation without noise. They are signed when the check ends."""
 
     def tensors(self, kind: tuple[int, bool]) -> Tensors:
         payload = self.payloads.get(kind, ())
@@ -73,7 +89,7 @@ class Twin(Part):
 
     Args:
         context: shared state.
-        inner_steps: returns how many this replica has taken in the round.
+        inner_steps: returns how many inner steps this replica has taken in the round.
     """
 
     def __init__(self, context: StepContext, inner_steps: Callable[[], int]) -> None:
@@ -82,16 +98,17 @@ class Twin(Part):
         self._tasks: dict[bytes, _Task] = {}
         """Signature of an order -> its task."""
         self._ended: dict[bytes, None] = {}
+        """The signatures of the orders that have ended, oldest first."""
         self._numbers = count(1)
 
     def decided(self, change: DecisionChange) -> None:
-        """The weights of the open checks are gone."""
+        """Drop all open checks if the step's work ends or the stage changes, because their weights are gone."""
         if change.ends_work or change.stage_changed:
             for task in list(self._tasks.values()):
                 self._end(task)
 
     def shards_lost(self) -> None:
-        """Other twins have to do it."""
+        """Decline all open checks, so that other twins take them over."""
         for task in list(self._tasks.values()):
             self._answer(task)
 
@@ -103,7 +120,7 @@ class Twin(Part):
                 self._answer(task)
 
     def tensor_lost(self, message: object) -> None:
-        """Nothing can be compared."""
+        """Decline a check whose tensor a direct link has failed to deliver."""
         if isinstance(message, Recorded):
             self.missing("", RecordMissing(message.step_id, message.order))
 
@@ -115,34 +132,39 @@ class Twin(Part):
         self._task(message.order)
 
     def _task(self, order: CheckOrder) -> _Task | None:
-        """Return the open check of an order, which begins with its first message; None if it has ended."""
+        """Return an order's check, and open it if this is its first message. Return None if it is declined or over."""
         context = self._context
         key = order.signature
         if key in self._tasks or key in self._ended:
             return self._tasks.get(key)
         tasks = list(self._tasks.values())
-        kept = sum(array.nbytes for one in tasks for kind in one.payloads for array in one.tensors(kind))
-        is_busy = kept > MAX_BYTES or sum(one.order.witness == order.witness for one in tasks) >= MAX_OPEN
+        kept_bytes = sum(array.nbytes for other in tasks for kind in other.payloads for array in other.tensors(kind))
+        checks_of_witness = sum(other.order.witness == order.witness for other in tasks)
+        is_busy = kept_bytes > MAX_BYTES or checks_of_witness >= MAX_OPEN
         is_busy |= not context.custody.takes_checks(context.me.peer_id, is_disputed=True)
         task = self._tasks[key] = _Task(order)
-        others = [peer for peer in order.neighbours if peer != order.witness]
-        if order.stage == 0:  # its origin may be the witness, or the member itself
-            others = [] if order.route.origin in (order.checked, context.me.peer_id) else [order.route.origin]
-        reads = order.stage == 0 and not others
+
+        # The witness sends its side of the pass unasked. The rest has to be requested.
+        to_ask = [peer for peer in order.neighbours if peer != order.witness]
+        if order.stage == 0:
+            # The input is token ids. Their origin sends them, unless it is the checked member or this replica.
+            to_ask = [] if order.route.origin in (order.checked, context.me.peer_id) else [order.route.origin]
+        needs_corpus = order.stage == 0 and not to_ask
         if order.is_unsigned:
             task.awaits_signatures = True
-            others.append(order.checked)
+            to_ask.append(order.checked)
+
         can_read = context.held.data_ok and context.has_rows
-        able = context.ready and context.me.stage == order.stage and (can_read or not reads)
-        if is_busy or not able or not context.peers.reachable.issuperset(others):
+        can_compute = context.ready and context.me.stage == order.stage and (can_read or not needs_corpus)
+        if is_busy or not can_compute or not context.peers.reachable.issuperset(to_ask):
             self._answer(task)
             return None
         context.timeouts.after(context.now, ("twin", key), context.setup.min_timeout_s, "")
-        for peer in others:
+        for peer in to_ask:
             context.send(peer, RecordRequest(order.step_id, order))
-        if reads and context.reads_tokens:
+        if needs_corpus and context.reads_tokens:  # they are read beside the event loop, and `tokens_read` follows
             context.out.append(ReadTokens(self._tokens(task)))
-        elif reads:
+        elif needs_corpus:
             task.payloads[GIVEN] = self._tokens(task)
         return task
 
@@ -159,7 +181,7 @@ class Twin(Part):
 
     @on_message(Recorded)
     def recorded(self, peer: str, message: Recorded, tensors: Tensors) -> None:
-        """Take one of the four messages."""
+        """Keep a neighbour's copy of one of the pass's four messages, and compute if the check is complete."""
         task = self._task(message.order)
         kind = (message.boundary - message.order.stage, message.is_gradient)
         if task is None or task.request is not None or kind in task.payloads:
@@ -181,13 +203,16 @@ class Twin(Part):
 
     @on_message(RecordMissing)
     def missing(self, peer: str, message: RecordMissing) -> None:
-        """Nothing can be compared."""
+        """Decline a check because a participant no longer has its record of the pass."""
         if (task := self._tasks.get(message.order.signature)) is not None and task.request is None:
             self._answer(task)
 
     @on_timer("twin")
     def overdue(self, timer: str, key: bytes, text: str) -> None:
-        """Check the activation alone: a member must not escape by keeping its gradient back. Later, give up."""
+        """At the first timeout, stop waiting for the gradients. At the second, decline the check.
+
+        The activation is then checked alone, so that a member cannot escape by keeping its gradient back.
+        """
         context = self._context
         task = self._tasks[key]
         if task.is_overdue:
@@ -201,48 +226,70 @@ class Twin(Part):
     # Computing
 
     def _compute_if_complete(self, task: _Task) -> None:
+        """Have the shards recompute the pass, if enough of its messages have arrived and fit the member's answers."""
         context = self._context
         order = task.order
-        here = task.payloads.keys()
+        arrived = task.payloads.keys()
+        # The last stage sends no activation and gets no gradient. Stage 0 returns no gradient.
         is_last = order.stage == context.last_stage
-        forward = not is_last and {GIVEN, SENT} <= here
-        backward = order.stage > 0 and ({GIVEN, RETURNED} if is_last else {GIVEN, SENT, GRADIENT, RETURNED}) <= here
-        if task.request is not None or not (backward or (forward and (order.stage == 0 or task.is_overdue))):
+        checks_forward = not is_last and {GIVEN, SENT} <= arrived
+        needed_for_backward = {GIVEN, RETURNED} if is_last else {GIVEN, SENT, GRADIENT, RETURNED}
+        checks_backward = order.stage > 0 and needed_for_backward <= arrived
+        forward_suffices = order.stage == 0 or task.is_overdue
+        is_complete = checks_backward or (checks_forward and forward_suffices)
+        if task.request is not None or not is_complete or task.awaits_signatures:
             return
-        if task.awaits_signatures:
-            return
-        task.answers = {way: one for way, one in task.answers.items() if (backward if way else forward)}
-        if len(task.answers) < forward + backward or not all(self._fits(task, *one) for one in task.answers.items()):
+
+        # Each direction that is checked needs an answer that fits the tensors.
+        task.answers = {
+            is_gradient: answer
+            for is_gradient, answer in task.answers.items()
+            if (checks_backward if is_gradient else checks_forward)
+        }
+        lacks_answer = len(task.answers) < sum((checks_forward, checks_backward))
+        fitting = (self._fits(task, is_gradient, answer) for is_gradient, answer in task.answers.items())
+        if lacks_answer or not all(fitting):
             self._answer(task, other_inputs=True)
             return
         if not context.custody.queues_checks() and any(other.request for other in self._tasks.values()):
-            self._answer(task)
+            self._answer(task)  # this replica computes only one check at a time
             return
-        common = not any(one.inner_steps for one in task.answers.values())
-        if common and order.is_routine and self._inner_steps():
-            common = False  # a swap would halt the card for seconds, so it first looks with its own weights
+
+        uses_common_weights = not any(answer.inner_steps for answer in task.answers.values())
+        if uses_common_weights and order.is_routine and self._inner_steps():
+            # A swap would halt the GPU for seconds, so a routine check first tries this replica's present weights.
+            uses_common_weights = False
             task.may_swap = True
-        task.inner_steps = 0 if common else self._inner_steps()
-        gradients = (task.tensors(GRADIENT), task.tensors(RETURNED)) if backward else ((), ())
-        place = context.place(order.index)
-        given = task.payloads[GIVEN]
-        request = Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common)
-        self._request(
-            task, replace(request, given_digest=task.answers[False].inputs[0]) if order.stage == 0 else request
+        task.inner_steps = 0 if uses_common_weights else self._inner_steps()
+        step, index = context.place(order.index)
+        request = Recompute(
+            number=0,  # `_request` numbers it
+            step=step,
+            index=index,
+            given=task.payloads[GIVEN],
+            sent=task.tensors(SENT),
+            gradient=task.tensors(GRADIENT) if checks_backward else (),
+            returned=task.tensors(RETURNED) if checks_backward else (),
+            seed=order.seed,
+            common=uses_common_weights,
         )
+        if order.stage == 0:  # the shards compare the token ids with the hash that the member has signed
+            signed_tokens_digest = task.answers[FORWARD].inputs[0]
+            request = replace(request, given_digest=signed_tokens_digest)
+        self._request(task, request)
 
     def _fits(self, task: _Task, is_gradient: bool, answer: SignedAnswer) -> bool:
-        """Whether the member has signed that it has made just this answer of just these inputs."""
+        """Whether the member's answer is validly signed, and names exactly the inputs and output that have arrived."""
         order = task.order
-        given = task.digest(GIVEN)
-        if order.stage == 0 and order.route.origin == order.twin:  # only the shards see these token ids
-            given = answer.inputs[0] if answer.inputs else b""
-        inputs = (given, task.digest(GRADIENT)) if is_gradient else (given,)
+        input_digest = task.digest(GIVEN)
+        if order.stage == 0 and order.route.origin == order.twin:  # only the shards see these token ids, and check them
+            input_digest = answer.inputs[0] if answer.inputs else b""
+        inputs = (input_digest, task.digest(GRADIENT)) if is_gradient else (input_digest,)
         output = task.digest(RETURNED if is_gradient else SENT)
-        wanted = SignedAnswer(
+        expected = SignedAnswer(
             order.checked, order.step_id, order.index, order.stage, answer.inner_steps, inputs, output
         )
-        return replace(answer, signature=b"") == wanted and is_signed(self._context.proofs, order.checked, answer)
+        return replace(answer, signature=b"") == expected and is_signed(self._context.proofs, order.checked, answer)
 
     def _request(self, task: _Task, request: Recompute) -> None:
         task.request = replace(request, number=next(self._numbers))
@@ -250,24 +297,28 @@ class Twin(Part):
 
     @on_event(Recomputed)
     def recomputed(self, event: Recomputed) -> None:
-        """Answer. If the results differ, first find out how much the twin's own depends on rounding."""
-        task = next((one for one in self._tasks.values() if one.request and one.request.number == event.number), None)
+        """Report the findings to the witness, or recompute the pass if they differ from the member's results.
+
+        After a difference, a routine check is first repeated with the common weights. If the difference remains, the
+        pass is repeated with noise. How far that moves the result is the *spread*, which widens the tolerance.
+        """
+        computing = (task for task in self._tasks.values() if task.request and task.request.number == event.number)
+        task = next(computing, None)
         if task is None or task.request is None:
             return
-        own = [row.astype("<f4").tobytes() for row in event.own]
-        least = FP8_SPREAD if self._context.setup.consensus.allows_fp8 else 0.0
+        own = [row.astype("<f4").tobytes() for row in event.own]  # the projections of activation and gradient
+        min_spread = FP8_SPREAD if self._context.setup.consensus.allows_fp8 else 0.0
         if task.request.perturbed:
             spreads = [distance(finding.own, own[answer.is_gradient]) for answer, finding in task.findings]
-            self._answer(task, [max(spread, least) for spread in spreads])
+            self._answer(task, [max(spread, min_spread) for spread in spreads])
             return
         me = self._context.me.peer_id
         seed = task.order.seed
-        for way, answer in sorted(task.answers.items()):
-            claimed = event.claimed[int(way)].astype("<f4").tobytes()
-            task.findings.append(
-                (answer, TwinFinding(me, digest(answer), seed, claimed, own[way], least, task.inner_steps))
-            )
-        is_suspicious = any(differs(*one) for one in task.findings)
+        for is_gradient, answer in sorted(task.answers.items()):
+            claimed = event.claimed[int(is_gradient)].astype("<f4").tobytes()
+            finding = TwinFinding(me, digest(answer), seed, claimed, own[is_gradient], min_spread, task.inner_steps)
+            task.findings.append((answer, finding))
+        is_suspicious = any(differs(answer, finding) for answer, finding in task.findings)
         if is_suspicious and task.may_swap:
             task.may_swap = False
             task.inner_steps = 0
@@ -276,10 +327,14 @@ class Twin(Part):
         elif is_suspicious:
             self._request(task, replace(task.request, perturbed=True))
         else:
-            self._answer(task, [least] * len(task.findings))
+            self._answer(task, [min_spread] * len(task.findings))
 
     def _answer(self, task: _Task, spreads: list[float] | None = None, *, other_inputs: bool = False) -> None:
-        """End a check. A result without a finite spread, as in a run that diverges, says nothing."""
+        """Send the witness the signed findings, and end the check. Without `spreads`, none are sent.
+
+        That declines the check, unless `other_inputs` reports that the member's answers do not fit the tensors.
+        A finding whose spread is not finite, as in a run that diverges, says nothing and is left out.
+        """
         context = self._context
         order = task.order
         findings = tuple(
@@ -291,6 +346,7 @@ class Twin(Part):
         self._end(task)
 
     def _end(self, task: _Task) -> None:
+        """Forget a check, and release the tensors that have come over direct links."""
         key = task.order.signature
         del self._tasks[key]
         if handles := tuple(task.tensors(kind)[0] for kind in task.payloads if has_handle(task.payloads[kind])):

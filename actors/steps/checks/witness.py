@@ -1,15 +1,22 @@
-"""Choosing which passes of the neighbours on a route are checked, and following each check to its end.
+"""Chooses which passes of the neighbouring stages get a spot check, and follows each check to its end.
 
-The choice is made here, by a secret of this participant. So neither the member that is checked nor a leader knows it,
-or the projections, and the leader has no work with it. A pass is chosen by the replica after it, which has seen
-activation and gradient; one of the last stage by the replica before it.
+This participant is the *witness* of its neighbours on a route. `StageWorker` calls it for each tensor that arrives and
+each result that leaves. For a chosen pass, it asks a *twin*, another replica of the neighbour's stage, to recompute it.
+If the twin disagrees, it asks further twins, until one confirms the pass or their findings convict the neighbour.
 
-Newcomers are checked more often, and so are passes with an unusual size, direction or loss. A commit waits for the
-checks that are still open, but no longer than the minimum timeout.
+The choice depends on a secret of this participant. So neither the checked member nor a leader knows it, or the random
+projections by which results are compared, and the leader has no work with it. A pass is chosen by the replica after it,
+which has seen activation and gradient. A pass of the last stage is chosen by the replica before it. Newcomers are
+checked more often, and so are passes with an unusual size, direction or loss. A commit waits for the checks that are
+still open, but no longer than the minimum timeout.
 
-The leader marks the first plan of each round. An answer on its routes that claims a local step is dropped, and
-`work-disputed` names the sender. A microbatch that a later plan repeats may meet local steps, so it gets the wider
-tolerance.
+With local steps, only a pass with the *common weights* of the last commit can convict, so a cheater could claim to have
+stepped already. The leader therefore marks the first plan of each round. A signed result (an *answer*) on its routes
+that claims a local step is dropped, and `work-disputed` names the sender. A microbatch that a later plan repeats may
+meet local steps, so it gets the wider tolerance.
+
+In an open run, *founders* are the trusted members, *contributors* the others, and a *holder* is a founder that keeps a
+stage's state and settles disputes on its CPU.
 """
 
 from __future__ import annotations
@@ -54,6 +61,7 @@ from actors.steps.shared.verdict import (
 WATCHED_SHARE = 0.25
 WATCHED_STEPS = 20
 OVERRULED_ROUNDS = 4
+"""For this many rounds, a twin is not asked after a holder has confirmed a pass that it disputed."""
 RECORD_CHECKS = 8
 """A contributor is watched until twins have confirmed this many of its passes to this witness."""
 
@@ -69,13 +77,15 @@ FORGIVEN = 0.25
 """Each smaller difference adds 1 to a member's score, and each confirmed pass takes this much off. Above `RECURRING`,
 they are pursued. So a member may differ in one check of five."""
 MAX_OPEN = 16
-"""Checks at a time; further ones are counted and not made."""
+"""The limit on open checks. Further ones are counted and skipped."""
 SPARE_TWINS = 2
-"""Asked beyond those that a conviction needs, if twins do not answer or agree."""
+"""How many more twins than a conviction needs may be asked, if twins do not answer or agree."""
 
 
 @dataclass
 class _Check:
+    """An open check of the pass that `route.replicas[stage]` has computed for microbatch `index`."""
+
     index: int
     route: PlannedRoute
     stage: int
@@ -85,7 +95,7 @@ class _Check:
     is_unsigned: bool = False
     """See `CheckOrder`."""
     asked: list[str] = field(default_factory=list)
-    """Twins; the answer of the last one is awaited."""
+    """The twins that were asked, in order. The result of the last one is awaited."""
     disagreeing: list[str] = field(default_factory=list)
     findings: dict[SignedAnswer, list[TwinFinding]] = field(default_factory=dict)
     """The twins' findings that differ."""
@@ -96,10 +106,11 @@ class Witness(Part, PassWatch):
 
     Args:
         context: shared state.
-        records: of what crosses the boundaries.
-        convictions: takes evidence.
-        disputes: takes differences without it.
+        records: keeps and signs the tensors that cross this stage's boundaries.
+        convictions: brings evidence to a decision.
+        disputes: reports differences that prove nothing.
         parts: knows whether this replica's last part of the average was unusual.
+        kinds: knows the kind of the round under way.
     """
 
     def __init__(
@@ -124,7 +135,7 @@ class Witness(Part, PassWatch):
         self._gradient_turns = Turns()
         self._repeats = Repeats()
         self._checks: dict[bytes, _Check] = {}
-        """Open ones, by their seed."""
+        """Seed -> open check."""
         self._watched: dict[str, int] = {}
         """Member -> the step until which it is checked more often."""
         self._silent: dict[str, int] = {}
@@ -147,6 +158,7 @@ class Witness(Part, PassWatch):
         self._first_slot = -1
         """The slot in which the work on this step has begun."""
         self._held: Callable[[], None] | None = None
+        """Sends the report that this replica is ready to commit, which is held back while checks are open."""
         self._checks_end_by = 0.0
 
     def decided(self, change: DecisionChange) -> None:
@@ -181,25 +193,27 @@ class Witness(Part, PassWatch):
                     self._watched[member.peer_id] = context.step + WATCHED_STEPS
 
     def shards_lost(self) -> None:
-        """The average that waits to be reported cannot be applied here."""
+        """Drop the report that is held back, because its average can no longer be applied here."""
         self._drop_held()
 
     def peer_lost(self, peer: str) -> None:
-        """Ask another twin."""
-        for check in [one for one in self._checks.values() if one.asked[-1] == peer]:
+        """Ask another twin for each check that waits for the lost peer."""
+        for check in [check for check in self._checks.values() if check.asked[-1] == peer]:
             self._ask(check)
 
     # Passes
 
     def round_opened(self, plan: PlanNumber) -> None:
-        """A replica takes its first inner step only after all its passes of this plan.
+        """Remember the round's first plan: a replica takes its first local step only after all its passes of it.
 
-        After a restart the plan may come again, and this process may ask for passes that an earlier one has had.
-        And a later leader cannot know that replicas have followed an earlier one, whose plan was still on its way.
+        That is not relied on in the first round after a restart, where the plan may come again, and this process may
+        ask for passes that an earlier one has had. Nor is it for a later leader, who cannot know that replicas have
+        followed an earlier one, whose plan was still on its way.
         """
         if self._first_round is None:
             self._first_round = self._context.step
-        is_first = plan[:2] == (self._first_slot, 0) and self._context.step != self._first_round
+        is_of_first_leader = plan[:2] == (self._first_slot, 0)  # the step's first slot, and ballot 0
+        is_first = is_of_first_leader and self._context.step != self._first_round
         self._opening = plan if is_first else None
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
@@ -210,8 +224,8 @@ class Witness(Part, PassWatch):
             return False
         is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
         is_in_first_plan = message.route.plan == self._opening
-        is_first = self._kinds.current.meets_common_weights(message.index, is_in_first_plan=is_in_first_plan)
-        if is_answer and is_first and message.signed[0].inner_steps:
+        must_be_common = self._kinds.current.meets_common_weights(message.index, is_in_first_plan=is_in_first_plan)
+        if is_answer and must_be_common and message.signed[0].inner_steps:
             self._disputes.report(message.signed[0].peer, (self._context.me.peer_id,), in_round=True)
             return False
         return True
@@ -221,10 +235,14 @@ class Witness(Part, PassWatch):
         self._records.drop(index)
 
     def drained(self) -> None:
-        """Open checks have the time of the average, and at least a moment. Their twins may be strangers."""
+        """Set the deadline of the open checks, after a flowing round's last pass.
+
+        They get the time that the average takes, and at least a heartbeat, but no more: their twins may be strangers.
+        """
         self._checks_end_by = self._context.now + self._context.setup.heartbeat_s
 
     def _record(self, message: Forward | Backward, payload: Payload) -> bool:
+        """Keep an arriving training tensor for twins. Return False if its sender has not signed it."""
         if isinstance(message, Backward):
             assert isinstance(payload, tuple)
             return self._records.take_gradient(message, payload)
@@ -244,22 +262,28 @@ class Witness(Part, PassWatch):
             stage = message.stage
             last = self._context.last_stage
             if stage > 0:
-                seen = [(self._activations, record.size), (self._turns, record.turn), (self._losses, loss)]
-                self._choose(message.index, record, stage - 1, seen, at_random=True)
+                measured = [(self._activations, record.size), (self._turns, record.turn), (self._losses, loss)]
+                self._choose(message.index, record, stage - 1, measured, at_random=True)
             is_scored = self._context.setup.codec_steps.scores(self._context.step)  # no gradient has come back
             if stage < last:
-                seen = [] if is_scored else [(self._gradients, event.size), (self._gradient_turns, event.turn)]
-                self._choose(message.index, record, stage + 1, seen, at_random=stage + 1 == last)
+                measured = [] if is_scored else [(self._gradients, event.size), (self._gradient_turns, event.turn)]
+                self._choose(message.index, record, stage + 1, measured, at_random=stage + 1 == last)
         return answers
 
     @cached_property
     def _secret(self) -> bytes:
-        """No other participant can compute this signature, which is never sent."""
+        """The key of the random choices. It hashes a signature that is never sent, and that nobody else can make."""
         return hashlib.blake2b(self._context.proofs.sign_statement("secret", self._context.me.generation)).digest()
 
     def _choose(
         self, index: int, record: Record, stage: int, seen: list[tuple[Sizes, float]], *, at_random: bool
     ) -> None:
+        """Open a check of the neighbour in `stage` if its pass is drawn at random, or gives a reason for doubt.
+
+        Args:
+            seen: the values that were measured for the pass, each with the history of its usual values.
+            at_random: whether this participant draws the random checks of that stage.
+        """
         context = self._context
         route = record.route
         unusual = []
@@ -270,6 +294,7 @@ class Witness(Part, PassWatch):
                 unusual.append((history, value))
             else:
                 history.add(value)
+        # One keyed hash gives both a uniform number in [0, 1) and the seed of the projections.
         drawn = hashlib.blake2b(repr((context.step_id, index, route.plan, stage)).encode(), key=self._secret).digest()
         chance = int.from_bytes(drawn[:6]) / 2**48
         seed = drawn[-SEED_BYTES:]
@@ -292,9 +317,11 @@ class Witness(Part, PassWatch):
         setup = self._context.setup
         share = setup.consensus.check_share
         if context.is_local(context.step) and share < MAX_FIRST_SHARE:
+            # Favour the round's first step, but keep the mean: first + (length - 1) * later = length * share.
             length = setup.rounds.length(context.step)
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
-            share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
+            later = (share * length - first) / max(1, length - 1)
+            share = first if index < setup.num_microbatches else later
         is_watched = context.place(index)[0] < self._watched.get(peer, 0)
         if self._kinds.current.watches_newcomers(index):
             is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
@@ -303,12 +330,12 @@ class Witness(Part, PassWatch):
     # Checks
 
     def _ask(self, check: _Check) -> None:
-        """Ask the next twin; without one, the check ends."""
+        """Send a check to the best twin that has not been asked yet. If that is not possible, end the check."""
         context = self._context
         peers = self._context.peers
         left_out = {check.route.replicas[check.stage], *check.asked, *self._overruled}
         left_out.update(context.faults.suspended & context.decision.contributors)
-        if check.is_unsigned:  # a guest cannot pull the tensors
+        if check.is_unsigned:  # a guest from outside the cluster cannot pull the tensors over direct links
             left_out.update(context.decision.tickets.values())
         replicas = [
             member.peer_id for member in context.view.replicas(check.stage) if member.peer_id in peers.reachable
@@ -316,12 +343,14 @@ class Witness(Part, PassWatch):
         able = [peer for peer in replicas if context.custody.takes_checks(peer, is_disputed=bool(check.disagreeing))]
 
         contributors = context.decision.contributors
+        # Contributors alone convict nobody. So if only they have disagreed, a founder is preferred as the next twin.
         needs_founder = bool(check.disagreeing) and contributors.issuperset(check.disagreeing)
         if needs_founder and check.route.replicas[check.stage] not in contributors:
-            # One contributor's word against a founder's card is not worth minutes of a holder's processor.
+            # One contributor's word against a founder's GPU is not worth minutes of a holder's CPU.
             needs_founder = context.trust.is_corroborated(check.disagreeing)
 
         def rank(peer: str) -> tuple[bool, float, bool, bool, bytes]:
+            """Return a twin's sort key. The lowest is asked, and the hash breaks ties at random."""
             is_doubtful = peer in self._silent or peer not in context.plan.workers
             is_unlinked = peer in peers.presumed  # a new link costs a handshake
             cannot_decide = needs_founder and peer in contributors
@@ -339,10 +368,15 @@ class Witness(Part, PassWatch):
             default="",
         )
         if twin and len(check.asked) < accusers_needed(context.decision) + SPARE_TWINS:
-            about = (context.step_id, check.index, check.route, check.stage)
+            subject = (context.step_id, check.index, check.route, check.stage)
             is_routine = self._kinds.current.has_routine_checks and not check.disagreeing
             order = CheckOrder(
-                *about, context.me.peer_id, twin, check.seed, is_routine=is_routine, is_unsigned=check.is_unsigned
+                *subject,
+                context.me.peer_id,
+                twin,
+                check.seed,
+                is_routine=is_routine,
+                is_unsigned=check.is_unsigned,
             )
             order = signed(context.proofs, order)
             if self._records.hand_over(order):
@@ -356,7 +390,11 @@ class Witness(Part, PassWatch):
 
     @on_message(CheckResult)
     def result(self, peer: str, message: CheckResult) -> None:
-        """A twin agrees, which ends the check; or it does not, and another one decides."""
+        """Act on a twin's result.
+
+        The check ends if the twin agrees, if the member has used local weights, or if rounding may explain the
+        difference. The member is accused once enough findings prove it wrong. Otherwise the next twin is asked.
+        """
         context = self._context
         check = self._checks.get(message.seed)
         if check is None or check.asked[-1] != peer:
@@ -365,19 +403,21 @@ class Witness(Part, PassWatch):
         checked = check.route.replicas[check.stage]
         valid = [
             (answer, finding)
-            for answer, finding in message.findings[:2]
+            for answer, finding in message.findings[:2]  # at most the activation and the gradient
             if (answer.peer, finding.twin) == (checked, peer) and is_finding(context.proofs, answer, finding)
         ]
         if any(answer.inner_steps for answer, _ in valid):
             self._compare_local(check, valid)
             return
         is_routine = self._kinds.current.has_routine_checks and not check.disagreeing
-        if is_routine and valid and all(is_local(*one) for one in valid):  # the twin had stepped, and has seen no harm
+        if is_routine and valid and all(is_local(answer, finding) for answer, finding in valid):
+            # The twin has used its local weights, and has seen no reason to swap in the common ones.
             self._end(check, is_disputed=False)
             return
-        valid = [one for one in valid if not is_local(*one)]  # the twin had to use the common weights
-        differing = [one for one in valid if differs(*one)]
-        if valid and not differing:
+        # In all other cases, the twin had to use the common weights.
+        valid = [(answer, finding) for answer, finding in valid if not is_local(answer, finding)]
+        differing = [(answer, finding) for answer, finding in valid if differs(answer, finding)]
+        if valid and not differing:  # the pass is confirmed, so suspicion falls on the twins that have disagreed
             self._confirmed[checked] += 1
             self._slips[checked] = max(0.0, self._slips.get(checked, 0.0) - FORGIVEN)
             self._disputes.agreed(checked)
@@ -398,7 +438,8 @@ class Witness(Part, PassWatch):
         for answer, finding in differing:
             earlier = check.findings.setdefault(answer, [])
             for others in combinations(earlier, accusers_needed(context.decision) - 1):
-                if proves(context.proofs, context.decision, evidence := Evidence(checked, answer, (*others, finding))):
+                evidence = Evidence(checked, answer, (*others, finding))
+                if proves(context.proofs, context.decision, evidence):
                     self._parts.inputs_disputed()
                     self._convictions.accuse(evidence)
                     self._close(check)
@@ -408,7 +449,7 @@ class Witness(Part, PassWatch):
 
     def _may_be_rounding(self, checked: str, differing: list[tuple[SignedAnswer, TwinFinding]]) -> bool:
         """Count a difference from the first twin's result, and return whether an honest member may have caused it."""
-        if any(difference(*one) >= GROSS for one in differing):
+        if any(difference(answer, finding) >= GROSS for answer, finding in differing):
             return False
         self._slips[checked] = min(self._slips.get(checked, 0.0) + 1, RECURRING + 1)
         return self._slips[checked] < RECURRING
@@ -437,7 +478,7 @@ class Witness(Part, PassWatch):
 
     @on_timer("check")
     def overdue(self, timer: str, seed: bytes, text: str) -> None:
-        """A twin does not answer."""
+        """Ask another twin after a timeout, and prefer others to the silent one for a while."""
         check = self._checks[seed]
         self._silent[check.asked[-1]] = self._context.step + WATCHED_STEPS
         self._ask(check)
@@ -454,12 +495,15 @@ class Witness(Part, PassWatch):
             if check.findings and self._disputes.is_stalemate(check.stage):  # its next passes show whether that lasts
                 self._doubt(checked)
                 self._disputes.unsettled(checked, check.disagreeing[0], check.stage)
-        # If nobody can be convicted, they become usual, too: else all passes of a wrong replica would be checked.
-        for history, value in () if len(check.disagreeing) > 1 else check.unusual:
-            history.add(value)
+        # Unless several twins disagree, the unusual values become usual. Otherwise, all passes of a wrong replica that
+        # nobody can convict would be checked.
+        if len(check.disagreeing) <= 1:
+            for history, value in check.unusual:
+                history.add(value)
         self._close(check)
 
     def _close(self, check: _Check) -> None:
+        """Forget a check. After the last one, let the commit go ahead, unless a conviction is due."""
         self._context.timeouts.cancel(("check", check.seed))
         if self._checks.pop(check.seed, None) is not None and not self._checks and not self._context.checks.evidence:
             self._release()
@@ -478,7 +522,7 @@ class Witness(Part, PassWatch):
 
     @on_timer("held")
     def held_too_long(self, timer: str, text: str) -> None:
-        """The step goes on without the open checks."""
+        """Let the commit go ahead without the open checks, and note their twins as silent."""
         for check in self._checks.values():
             self._silent[check.asked[-1]] = self._context.step + WATCHED_STEPS
         self._release()
