@@ -59,7 +59,7 @@ DEGREES = tuple(field.name for field in fields(Degrees))
 
 
 def as_stored(items: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Return a record's fields without the kinds of split that it does not use, which stored signatures do not cover."""
+    """Return a record's fields without the kinds of split that it does not use, as stored signatures lack them."""
     return {name: value for name, value in items if value != 1 or name not in ("expert_parallel", "context_parallel")}
 
 
