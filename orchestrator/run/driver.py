@@ -311,7 +311,8 @@ class Driver:
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
         """Launch the participants or take them over, and watch them until the end. Return `finished` or `stopped`."""
-        if self._living is None or config is not self._living.config:
+        has_attached = self._living is not None and config is self._living.config
+        if not has_attached:
             for feature in self._features:
                 config = feature.before_launch(config)
         report = ReportOpener(config, self._command_line, str(self._folder))
@@ -321,9 +322,7 @@ class Driver:
         for feature in self._features:
             feature.begin(config, genesis)
         if self._supervisor is not None:
-            self._supervisor.begin(
-                config, report, has_attached=self._living is not None and config is self._living.config
-            )
+            self._supervisor.begin(config, report, has_attached=has_attached)
         # A supervisor starts the spares itself.
         churn = ScheduledChurn(config, report, self._started, [] if self._supervisor else churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
