@@ -33,7 +33,11 @@ TOKENS_AGAIN_S = 2.0
 class ParticipantCorpus:
     """Opens the corpus, compares it with the run's, and returns the token ids of microbatches.
 
-    A participant without a usable corpus still serves its stage, and gets token ids from the others.
+    A participant without a usable corpus still serves its stage, and gets token ids from the others. If the corpus is
+    still being sent to this site, `await_arrival` retries until it opens.
+
+    Ordinarily, `tensors` reads a microbatch at once. If reads may wait for a store, or the run has been steered, a
+    `TokenReader` reads in threads instead, and the protocol asks for each microbatch beforehand with `read_ahead`.
 
     Args:
         spec: the participant's name and the run's settings.

@@ -3,6 +3,14 @@
 A Ray call takes milliseconds of processor time in three processes, for each microbatch and each token. Both ends are
 processes of one participant, and the socket has a name only in a private folder until they are connected, so it carries
 pickles as Ray does. Large tensors do not: a second connection passes the descriptors of their memory (`handover`).
+
+The shard calls `listen`, and the MeshActor opens a `DirectChannel`. A message is a length of 8 bytes and a pickle:
+
+    call           (method, arguments)
+    answer         (result, error, traceback), in the order of the calls
+    late answer    (result, error, traceback, number), if the call's own answer was `_Later(number)`
+
+Despite the name, this socket is not one of the *direct links* between participants (`direct/`).
 """
 
 from __future__ import annotations
@@ -59,7 +67,7 @@ def _enlarge_buffer(connection: socket.socket) -> None:
 
 
 def listen(target: object, *, overlaps: bool, on_end: Callable[[], None] = lambda: None) -> str:
-    """Call the methods of an object for one connection, in a thread; return the socket's path. Empty: it has no room.
+    """Call the methods of an object for one connection, in a thread; return the socket's path, or "" on failure.
 
     A method may return a future. Its call is then answered when that is done, and later calls do not wait for it.
 
@@ -201,7 +209,7 @@ class DirectChannel(asyncio.BufferedProtocol):
         self._later: dict[int, asyncio.Future[Any]] = {}
         self._files: socket.socket | None = None
         """The connection that passes descriptors, which asyncio's transports cannot."""
-        # It begins with a header. A small answer comes with that in one read, and so in one turn of the loop.
+        # The buffer always begins with a message's length. A small answer fits behind it, so one read gets both.
         self._buffer = bytearray(SMALL)
         self._filled = 0
 
@@ -225,7 +233,7 @@ class DirectChannel(asyncio.BufferedProtocol):
         """Start a call. Its future raises an error of ours, ShardFailedError for any other, or ChannelClosedError.
 
         descriptors: of the `RankTensors` that are its last argument.
-        kept: is referred to until the shard has answered.
+        kept: an object to keep alive until the shard has answered, such as the owner of shared memory.
         """
         answer = asyncio.get_running_loop().create_future()
         answer.add_done_callback(lambda done: done.cancelled() or done.exception())  # its caller may be gone by then

@@ -6,6 +6,17 @@ file serves another message as soon as the job is done.
 
 A context parallel rank may read and write only its tokens of the *activations*. These are the arrays [B, T, ...] with
 three dimensions that a message begins with.
+
+A *handover* is this exchange for one job. The order of calls is:
+
+    control process    Handovers.begin -> Handover.for_rank                      Handover.joined -> Handovers.note
+    each rank                               RankTensors.read -> RankTensors.write
+
+With two data parallel ranks, the result file is:
+
+    | tensor 0: rank 0's rows, rank 1's rows | padding to 64 bytes | tensor 1: rank 0's rows, rank 1's rows | ...
+
+Tensors that are small, or for which no file can be had, are pickled into the call or the answer instead.
 """
 
 from __future__ import annotations
@@ -213,6 +224,7 @@ class Handover:
         """
         written = [answer for answer in answers if isinstance(answer, WrittenResult)]
         memory = self._result_memory() if written else np.empty(0, np.uint8)
+        # If all ranks have written their parts, the file already has the whole tensors. Otherwise, concatenate.
         if len(answers) > 1 and len(written) == len(answers):
             all_rows = len(self._tensors[0])
             wholes = (

@@ -30,16 +30,16 @@ class AccumulatingEngine(Protocol):
 class KeptGradients:
     """Holds the gradients that stay in the shard of a stage's only replica; a `KeptGradient` stands for each.
 
-    All ranks must make the same calls.
-
-    A decision may name one that was reported before the step's work was discarded or continued. So they are kept until
-    an update: the newest one on the device, and earlier ones, which are rare, in the machine's memory.
+    `keep` answers the protocol's request for the gradient, and `take` returns the decided gradient for the update. In
+    between, the step's work may be discarded or continued, and a further gradient be reported. The voters may still
+    decide on the earlier one, so up to `MAX_AVERAGES` of these rare gradients are copied to host memory. The newest one
+    stays on the device. All ranks must make the same calls.
     """
 
     def __init__(self, engine: AccumulatingEngine) -> None:
         self._engine = engine
         self._newest: tuple[ExportGradient, KeptGradient] | None = None
-        """Request and answer, while another such request would have the same values."""
+        """The last request and its answer; None once the accumulated gradient may have changed."""
         self._copies: dict[int, Float32] = {}
 
     def keep(self, request: ExportGradient, export: Callable[[], Float32] | None = None) -> KeptGradient:

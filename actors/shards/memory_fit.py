@@ -3,6 +3,9 @@
 `shortage` compares the estimates for some participants with what is free. A participant calls `stage_capacity` when it
 starts, so that leaders give it only stages that fit. The estimates build on `estimate_memory`, and add what direct
 links and extensions need.
+
+The estimates nest: `stage_memory` is that of training alone, `member_memory` adds direct links and extensions, and
+`participant_memory` lets a participant's role replace the estimate. Each is for one shard.
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ def member_memory(
 def linked_memory(run: ParticipantSections, stage: StageSpec, *, uses_nccl: bool) -> int:
     """Return what direct links take of each rank's device: the average, the results in transit, and NCCL's buffers.
 
-    It counts for the most replicas that the run may grow to.
+    The estimate assumes the most replicas that the run may grow to.
     """
     layout = run.layout
     replicas = max(layout.replicas, layout.max_replicas) + layout.spares
@@ -139,7 +142,7 @@ def _with_links(
 ) -> MemoryEstimate:
     """Add the memory of direct links to an estimate.
 
-    The machine keeps its room for an average, which goes through the transport if a direct link fails.
+    Host memory for an average stays in the estimate, since averages use the encrypted links if a direct link fails.
     """
     if on_gpu:
         return MemoryEstimate(estimate.machine, dataclasses.replace(estimate.gpu, averaging=linked))
@@ -171,7 +174,12 @@ def stage_memory(
     checks: bool = False,
     only_holds: bool = False,
 ) -> MemoryEstimate:
-    """Return what each shard of a stage needs with these settings."""
+    """Return what each shard of a stage needs with these settings.
+
+    checkpoints: the participant writes checkpoints.
+    checks: it recomputes other replicas' passes for spot checks.
+    only_holds: it is a *holder*, which keeps a stage's state for others, and trains only if nobody else can.
+    """
     train = run.train
     layout = run.layout
     _, replicas = _replica_counts(run)

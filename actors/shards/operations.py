@@ -52,7 +52,11 @@ WRITES = (effects.ExportState, effects.SaveSnapshot, effects.SavePart, effects.F
 
 
 def combine(answers: Sequence[Answer]) -> Answer:
-    """Return one answer for all ranks: the first failure, the norm of all parts, or what the first rank answers."""
+    """Return one answer for all ranks: the first failure, the norm of all parts, or what the first rank answers.
+
+    Each rank has a part of the gradient or of the rows, so sums of squares, checksums, byte counts and a spot check's
+    projections are added up. Any other answer is the same on all ranks, or comes from only one.
+    """
     answered = [answer for answer in answers if answer is not None]
     if failed := [answer for answer in answered if isinstance(answer, TRANSFERS) and answer.failure is not None]:
         # Prefer a failure that names a peer: the other ranks' failures only follow from it.

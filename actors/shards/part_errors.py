@@ -32,7 +32,16 @@ MAX_SUMMARY = 500
 
 
 class PartErrorWatch:
-    """Turns the exceptions of the parts in one rank's passes and updates into a `PartFailure`."""
+    """Turns the exceptions of the parts in one rank's passes and updates into a `PartFailure`.
+
+    What follows depends on where the part has raised:
+
+    - In a pass of a single rank: the exception is suppressed, and `failure` is set.
+    - In a pass of one of several ranks: the others may wait in a collective call, so `PartFailedError` is raised, and
+      passes are refused until all ranks discard their work. Where the engine can instead note the error and finish the
+      pass (`noting_errors`), only `failure` is set.
+    - In an update, or out of a pass with ZeRO 3: `PartFailedError` says that the shard cannot go on.
+    """
 
     def __init__(self, spec: ParticipantSpec) -> None:
         self._spec = spec
@@ -116,6 +125,8 @@ class PartErrorWatch:
         parts = {
             kind: f"the {kind.replace('_', ' ')} {name!r}" for kind, name in names.items() if is_custom(kind, name)
         }
+        # Blame the innermost part that was called. A traceback without one may be of a backward pass, for which all
+        # custom parts in the autograd graph are suspects.
         kind = next(filter(None, reversed(called_kinds)), "")
         if kind:
             return parts.get("outer_optimizer" if kind == "optimizer" and OUTER_STEP in modules else kind, "")

@@ -97,6 +97,14 @@ def _keep_compiled_code() -> None:
 class ShardProcess:
     """Holds one shard of a stage. Only `finish`, `link`, `slow_down` and `release` may be called beside other methods.
 
+    The order of calls is `listen`, `build`, any number of `run`, `execute` and `call`, and `release` if the process may
+    serve another stage afterwards. These situations differ from ordinary training:
+
+    - A run that only serves inference (`spec.trains` is False) gets its engine from an extension.
+    - With direct links (`spec.direct`), the rank also listens for other participants' ranks, and takes `link` calls.
+    - In a supervised run, whose driver adds participants, rank 0 offers its compiled kernels after an update. A
+      newcomer (`spec.is_newcomer`) takes them, so that it starts sooner.
+
     Args:
         spec: the participant, with its stage.
         rank: the number of this device among the participant's devices.
@@ -146,8 +154,9 @@ class ShardProcess:
             _keep_compiled_code()
         load_engine()
         with without_collection(), self._explaining_memory():
-            # Completing a checkpoint needs this import, during which the next one could overtake it. That is a small
-            # risk for a newcomer, whose start counts. But the compiler's thread must not import the same meanwhile.
+            # Completing a checkpoint needs this slow import, during which the next checkpoint could overtake it. So
+            # import now. A newcomer takes that risk to start sooner, unless it compiles: the compiler's thread must
+            # not import the same modules at the same time.
             if self._spec.checkpoint.url and (self._compiles or not self._spec.is_newcomer):
                 importlib.import_module("torch.distributed.checkpoint")
             built = self._build(endpoint)
@@ -323,7 +332,7 @@ class ShardProcess:
     def _pace(self, job: Job, began: float) -> None:
         """Wait as long as the emulated device, the owner's share or an injected fault requires after a job.
 
-        The caller leaves the codec's time out of `began`, so that it comes on top.
+        The caller moves `began` forward by the codec's time, so that encoding and decoding add to the paced time.
         """
         train = self._spec.train
         self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
@@ -340,8 +349,9 @@ class ShardProcess:
     def execute(self, operation: Operation, part: SharedPart | None = None, room: SharedPart | None = None) -> Answer:
         """Carry out an operation in its turn; see `Shard.execute`.
 
-        part: takes the gradient or has the average, in the place of the answer's or the operation's own.
-        room: takes the rounded gradient in the same way.
+        part: this rank's shared memory. `ExportGradient` writes the gradient there, and `ApplyUpdate` reads the average
+            from there, so that neither is pickled.
+        room: shared memory into which `ExportGradient` writes the quantised gradient.
         """
         self._begin_work()
         if isinstance(operation, Recompute):

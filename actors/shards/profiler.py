@@ -46,7 +46,7 @@ STATES = {
 TIMELINE_EVERY = 10
 """Steps 1, 11, 21 and so on, or their rounds, have a timeline. It makes a profile up to five times as large."""
 
-# A profile names this many senders whose tensors were arriving for the longest time, and at least this share of it.
+# A profile names up to this many senders, whose tensors were arriving for more than this share of its time.
 MAX_SENDERS = 8
 MIN_SHARE = 0.05
 
@@ -128,10 +128,14 @@ class NoLinks:
 
 
 class StepProfiler:
-    """Everything runs in one event loop. Time counts from the first job on.
+    """Divides a participant's time, from its first job on, into work and waiting. All calls come from one event loop.
 
-    Shards measure their own work. When they have none, the time counts for the links as far as tensors were on their
-    way, and the rest for other participants if the step's gradients are being averaged.
+    Shards measure their own work, and report it with each job. While they are idle, the time counts as waiting for the
+    `link` as far as tensors were in transit. The rest counts as waiting for `peers` if gradients are being averaged.
+    Each change between these states first calls `_settle`, which books the time since the previous change.
+
+    A step calls `begin_step`, then `begin`, `working` and `computed` for each job, and `begin(averaging=True)` at the
+    export of its gradient. `take` returns the totals and resets them.
 
     Args:
         spec: the participant.
@@ -152,14 +156,15 @@ class StepProfiler:
         self._began: float | None = None
         """When the present profile began; None before the first job."""
         self._settled_at = self._transfers = 0.0
-        """Until when waiting is counted, and the links' `transfers` then."""
+        """The time of the last `_settle`, and the links' `transfers.seconds` at that time."""
         self._working = 0
         """Jobs and operations that the shards have now."""
         self._updating = 0
         """Updates and exports among them."""
         self._averaging = False
         self._lines = (self._links.transfers.uploads, self._links.transfers.downloads)
-        # The time of both lines when it was counted last, and the part for microbatches that is not reported.
+        # For uplink and downlink: the busy seconds at the last `_settle`, and those for microbatches that
+        # `line_seconds` has yet to return.
         self._line_times = [0.0, 0.0]
         self._for_microbatches = [0.0, 0.0]
         self._lines_reported = [0.0, 0.0]

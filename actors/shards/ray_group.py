@@ -96,8 +96,8 @@ def _part_error(errors: list[BaseException | None]) -> PartFailedError | None:
 def _may_keep_processes(spec: ParticipantSpec) -> bool:
     """Whether a participant's shards may build a stage in the processes that have had another one.
 
-    Freed memory still has the old weights, so not if the run limits the layers that a machine sees. Several ranks could
-    drop their work in the middle of a collective call.
+    Not if the run limits the layers that a machine may see, since freed memory still has the old weights. Not with
+    several ranks either, since one could drop its work in the middle of a collective call.
     """
     return spec.may_see_all_stages and spec.trains and spec.local.world_size == 1 and role_of(spec).reuses_processes
 
@@ -109,7 +109,7 @@ def _kill(actors: list[Any]) -> None:
 
 
 async def _release(name: str, actors: list[Any], writes: set[asyncio.Future[Any]]) -> bool:
-    """Let shards give up their stage after these calls, which must not reach the next one. Kill them if that fails."""
+    """Wait for `writes`, then let the shards give up their stage. If that fails, kill them and return False."""
     try:
         async with asyncio.timeout(RELEASE_S):
             if writes:
@@ -128,12 +128,21 @@ async def _release(name: str, actors: list[Any], writes: set[asyncio.Future[Any]
 class RayShardGroup:
     """Implements `ShardGroup`. The actors run on the caller's machine; the caller owns them, so they die with it.
 
+    `ShardSupervisor` makes a group, awaits `build`, passes work to `run`, `submit` and `call`, and ends with `close` or
+    `release`. `release` leaves healthy processes in the `ShardRoom`, so that the next group need not start new ones.
+
+    A call reaches a rank in one of three ways:
+
+    - Ordered work takes the rank's socket in `_channels`, or a Ray call if that socket could not be opened.
+    - Operations of the direct links take a second socket in `_link_channels`, so that they wait for no pass.
+    - Waits for a write or a hash are Ray calls, which run in other threads of the actor.
+
     Args:
         spec: the participant.
         room: for the shards, on this machine.
         rendezvous: path for the process group of several devices.
         on_lost: called with a sentence when a shard's process died.
-        number: of the groups that this process had before.
+        number: how many groups this process had before.
     """
 
     def __init__(
@@ -236,7 +245,11 @@ class RayShardGroup:
                     channels[rank] = await DirectChannel.open(path)
 
     async def run(self, job: Job, tensors: tuple[Array, ...]) -> JobResult:
-        """Divide a job's tensors among the ranks, run it, and join their results. The job's own payload is not used."""
+        """Divide a job's tensors among the ranks, run it, and join their results. The job's own payload is not used.
+
+        If a user's part has failed, or any rank has met a value that is not finite, the result has no tensors.
+        Otherwise the tensors come from the ranks in `_senders`, since tensor parallel ranks compute the same result.
+        """
         local = self._local
         weights = (1.0,) * local.row_ranks
         sequences = proportional_ranges(len(tensors[0]), weights) if tensors else (range(0),) * len(weights)
@@ -311,6 +324,7 @@ class RayShardGroup:
         if vector is not None:
             self._vectors.opened(vector)
             return dataclasses.replace(answer, values=vector) if isinstance(answer, GradientExported) else answer
+        # `execute` has only begun a hash or a write, so a second call waits for its end.
         if isinstance(operation, HashParameters):
             return combine(await self._written("hashed", operation))
         if isinstance(operation, WRITES):

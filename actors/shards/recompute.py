@@ -81,6 +81,10 @@ def recompute(
 ) -> Recomputed | None:
     """Carry out a request on this rank's sequences. The answers of all ranks add up; some have none.
 
+    It takes this rank's rows, checks the labels, recomputes the pass, and projects both results. Tensor and context
+    parallel ranks after the first only help to compute, and return None. NaN in `claimed` alone marks a result as
+    wrong, as when the labels were changed. NaN in `own` means that this twin cannot judge.
+
     direct: has the tensors of the request's handles. They are compared on the device.
     """
     assert isinstance(request.given, tuple)
@@ -105,13 +109,15 @@ def recompute(
         and all(map(np.array_equal, request.sent[labels], request.given[labels], strict=False))
     )
     keeps_labels &= all(answers_tokens(message, labels_BT.shape[1]) for message in (gradient, returned))
+    # What starts the backward pass: the claimed output with its gradient, the weight of the loss on the last stage, or
+    # None for a forward pass only.
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
     if spec.stage.head:
         train = spec.train
         scale = 1.0 if train.has_pairs else loss_scale(train, Purpose.TRAIN, labels_BT, counted)
         backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
     seed = int.from_bytes(request.seed)
-    noise = np.random.default_rng([seed, place.rows, *spec.name.encode()])  # or two twins would be unlucky together
+    noise = np.random.default_rng([seed, place.rows, *spec.name.encode()])  # the name gives each twin other noise
     perturb = partial(_perturbed, noise) if request.perturbed else None
     on_device = nullcontext() if direct is None else direct.sending_from_device()
     with engine.using_weights() if request.common else nullcontext(), on_device:

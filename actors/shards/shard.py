@@ -78,6 +78,17 @@ class Shard:
     and hashes are only begun by `execute`. Other threads then wait for them in `finish`, while training goes on. So
     whatever they still have to read is copied before the engine changes it, which the methods named `detach` do.
 
+    An ordinary step is `compute` for each pass, `ExportGradient`, and `ApplyUpdate`. These situations differ:
+
+    - A stage's only replica has nothing to average, so its gradient stays on the device (`_kept`).
+    - With direct links, the gradient stays there too, and `_direct` averages it (`AverageGradient`).
+    - With local steps, `InnerStep`s update the weights within a round, and the export is the round's change of weights.
+    - With preference pairs, `_compute_pairs` takes the place of `_compute`.
+    - In a run with spot checks, `Recompute` repeats another replica's pass, and passes measure their inputs (`_twin`).
+    - With several ranks, each saves and loads its own slices of the state (`_own`), and rank 0 answers for all.
+
+    `_wrong_work` injects faults, and changes nothing until a `Cheat` arrives.
+
     Args:
         spec: the participant.
         rank: the number of this device among the participant's devices.
@@ -103,7 +114,7 @@ class Shard:
         self._states = StateSaver(spec, engine, self._lock, rank, self._reads)
         self._own = engine.own_state
         self._kept = KeptGradients(engine)
-        # In a cluster, only the protocol knows whether a checksum suffices.
+        # With direct links, a checksum may suffice. Only the protocol knows, so it asks with `HashParameters`.
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE and spec.direct is None
         self._hasher = ThreadPoolExecutor(1, "hash")
         self._hashes: dict[int, Future[str]] = {}
@@ -184,7 +195,7 @@ class Shard:
         """Let a validation compute with the EMA or the optimizer's evaluation weights, if there are such."""
         if job.purpose is not Purpose.VALIDATE or self._engine.evaluation is None:
             return nullcontext()
-        # In fp32 they take the place of the master weights, which a hash and a state's writer read without the lock.
+        # In fp32, the evaluation weights replace the master weights, which hashes and saves read without the lock.
         wait(self._hashes.values())
         self._detach_states()
         return cast("EvaluatingEngine", self._engine).evaluating()

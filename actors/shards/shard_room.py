@@ -1,6 +1,9 @@
 """Reserves room for a participant's shards on its node, and starts their actors there.
 
 This module imports next to nothing, for the reason that `shard_actor.py` gives.
+
+A newcomer's MeshActor calls `HeadStart.begin` first, so that its shards import torch while it imports its own modules.
+`RayShardGroup` later gets these actors from `ShardRoom.shards`, which otherwise starts new ones.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class ReleasedShards:
 
 
 class ShardRoom:
-    """A placement group with a bundle for each shard. The shards use it one after the other, if they have to restart.
+    """A placement group with a bundle for each shard. Shards that replace failed ones use the same bundles.
 
     It belongs to the process that makes it: Ray removes it with that process, however it ends. So do the shards. The
     next process of the participant makes its own.
@@ -83,7 +86,7 @@ class ShardRoom:
 
         Args:
             options: for Ray.
-            number: of the groups that this process had before. Ray may still know their names.
+            number: how many groups this process had before. It makes the names unique, as Ray may still know old ones.
             descriptions: of each rank, for the dashboard.
         """
         ahead = self._ahead

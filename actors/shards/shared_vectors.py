@@ -3,6 +3,9 @@
 The control process owns the memory. On Linux it is an anonymous file (`memfd_create`), which shards open through /proc:
 the size of /dev/shm does not limit it, and the system frees it with the last process that uses it, however that ends.
 Elsewhere it is a temporary file, which has a name only until the shards have opened it.
+
+For each operation, the control process calls `SharedVectors.new`, and sends each rank a `SharedVectors.part`. The rank
+maps it with `MappedVectors.open`. Once all ranks have answered, the control process calls `opened`.
 """
 
 from __future__ import annotations

@@ -82,7 +82,13 @@ async def _dump(file: StackFile) -> str:
 
 
 def _working_threads(dump: str) -> str:
-    """Return the frames of the threads that matter, without their ids, which differ between ranks."""
+    """Return the frames of the threads that matter, without their ids, which differ between ranks.
+
+    `dump` has a paragraph like this for each thread:
+
+        Thread 0x00007f3c (most recent call first):
+          File ".../actors/shards/shard.py", line 210 in compute
+    """
     threads = [thread.partition("\n")[2] + "\n" for thread in dump.strip().split("\n\n")]
     working = [thread for thread in threads if WORK in thread and not any(idle in thread for idle in IDLE)]
     newest_frames = [thread.partition("\n")[0] + "\n" for thread in threads if thread.lstrip().startswith("File")]

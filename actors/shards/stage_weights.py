@@ -2,7 +2,10 @@
 
 `ShardSupervisor` asks for them before each build. They normally come from the *source*, `model.pretrained`. In a LoRA
 run, a machine without the source can fetch the frozen weights from other replicas instead: the step protocol does that,
-and has `StageWeights` store the chunks. The last classes read the source and report the progress.
+and has `StageWeights` store the chunks.  `source_weights.py` reads the source and reports the progress.
+
+Without the source, the order is: `frozen` sends `WeightsMissing` and waits, the protocol sends `StoreWeights` for each
+chunk and then `KeepWeights`, and `frozen` finds the file on disk. The replica that provides them gets `OpenWeights`.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Prepared:
     """What shards are built from."""
 
     spec: ParticipantSpec
-    """With the place where the weights are, and without their hash if they were compared already."""
+    """Its `model.pretrained` says where the weights are. `pretrained_hash` is empty if they are verified already."""
     initial: bool = True
     """Whether the shards will have the values of commit 0."""
     fetched: str = ""
@@ -88,6 +91,7 @@ class StageWeights:
         """Prepare LoRA. Without a source, wait until the protocol has fetched the weights; None after `close`."""
         spec = self._spec
         retry_s = RETRY_S
+        # True while the request to the replicas is open: the source is retried then, but nothing is announced again.
         is_asked = False
         while not self._closed:
             self._arrived.clear()

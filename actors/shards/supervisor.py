@@ -93,6 +93,14 @@ class ShardSupervisor:
     memory. If a stage's first build raises an error, or more than `MAX_ERRORS` come without an update in between,
     `fail` is called.
 
+    A group is replaced when a shard dies or raises an error, when the protocol asks for it (`restart`), and when the
+    participant moves to another stage (`serve`). The kind of participant changes only the start:
+
+    - Ordinarily, `open` opens the corpus, and then builds. A participant without a stage builds at its first `serve`.
+    - A newcomer (`spec.is_newcomer`), which the driver has added to a run in progress, builds while the corpus opens.
+    - A supervised participant, which the driver replaces if it is lost, first lists its snapshots.
+    - A run that only serves inference needs no corpus.
+
     Args:
         spec: the participant's name, stage and settings.
         make: makes a group for a spec; gets a function to call when the group dies, and the number of earlier groups.
@@ -101,7 +109,7 @@ class ShardSupervisor:
         add_event: takes events for the user.
         profiler: measures what the shards and their waiting cost.
         wants_initial: whether shards that are built now should read commit 0 of a full fine-tuning from its source.
-        founds: the run begins with this process, and fails if its first shards cannot.
+        founds: the run begins with this process, so its first build fails if pretrained weights cannot be read.
     """
 
     def __init__(
@@ -145,19 +153,21 @@ class ShardSupervisor:
         self._finalizing: set[effects.FinalizeStage] = set()
         self._storing: set[effects.SaveSnapshot] = set()
         """The snapshots whose rounds this process is writing."""
-        # Jobs of the training that the shards have, and whether there is none.
+        # The number of unfinished jobs, and an event that is set when the last one ends. `call_when_idle` waits for it.
         self._jobs = 0
         self._idle = asyncio.Event()
         self._slow_since: float | None = None
         """When the shards were first overdue since their last answer; infinity once their stacks are recorded."""
         self._traced: Hashable = None
-        """Identifies the last microbatch whose samples were named."""
+        """The last microbatch that `_name_samples` has reported, so that it is not reported twice in a row."""
         self._hung_group: ShardGroup | None = None
         """The group that is replaced as soon as its stacks are recorded."""
         self._recomputes = False
         """Whether a pass has run out of memory, so that new shards get activation checkpointing."""
         self._may_keep_sums = spec.local.copies > 1 and spec.trains
-        """Whether data parallel ranks may use their spare memory. They may not once a shard has run out of it."""
+        """Whether data parallel ranks may sum gradients in their spare memory, instead of exchanging them for every
+        microbatch. False once a shard has run out of memory.
+        """
 
     async def open(self) -> None:
         """Open the run's corpus, which may take minutes; then build the shards of the stage, if there is one already.
@@ -492,6 +502,8 @@ class ShardSupervisor:
 
     def execute(self, operation: Operation) -> None:
         """Start an operation; an event answers it, see `effects`."""
+        # First come the preparations for single kinds of operation, of which some drop it. All are then submitted
+        # alike.
         if isinstance(operation, effects.Steer):
             self._corpus.steer(operation.changes)
         group = self._ready_group
@@ -538,7 +550,11 @@ class ShardSupervisor:
         self._spawn(finish(), self._number - 1)
 
     def _round_suffices(self, snapshot: effects.SaveSnapshot) -> bool:
-        """Store a snapshot's round if it has one. Return whether the shards need not write their state."""
+        """Store a snapshot's round if it has one. Return whether the shards need not write their state.
+
+        With local steps, a snapshot may bring the average of the round that has led to it. That is smaller than the
+        state, and restores it together with the snapshot from before the round (see `store_round`).
+        """
         folder = self._snapshots
         if snapshot.round is None or folder is None or len(self._storing) >= MAX_SAVING:
             return False

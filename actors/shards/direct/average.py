@@ -4,8 +4,14 @@ The gradient is one flat vector, which replicas may split differently over their
 rank boundary of any replica, and each range into one *segment* per replica. A replica pulls its segments of all
 gradients and adds them, and the others pull the sums. So all get the same bits, whatever their splits are.
 
-The own gradient is only read. Besides the average, this takes no memory: the other replicas' values wait in the
-segments that are filled last.
+For example, with 12 elements, a replica A of one rank and a replica B of two:
+
+    elements     0 1 2   3 4 5   6 7 8   9 10 11
+    ranges     | B's rank 0    | B's rank 1      |
+    added by   | A     | B     | A     | B       |
+
+A replica's own gradient is only read. The buffer for the average also takes the values that are pulled for the sums:
+they wait in segments that the all-gather overwrites later.
 """
 
 from __future__ import annotations

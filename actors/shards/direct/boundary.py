@@ -4,6 +4,15 @@ The sending rank leaves a job's result on its device and *offers* it. The messag
 that says, for each row, which rank offers it (see `Handle`). Each receiving rank pulls its own rows and tokens with
 `fetch`, and keeps them until a job takes them. The two stages may be split differently over their ranks.
 
+The order of calls is `offer` at the sender, then `fetch`, `keep` and `take` at the receiver, and `end_step` at both.
+For example, two data parallel ranks that have each computed two rows of 512 tokens in job 7 send this handle:
+
+    ENDPOINT  JOB  RANK  COPIES  ROW  TOKENS
+    e         7    0     1       0    512
+    e         7    0     1       1    512
+    e         7    1     1       0    512
+    e         7    1     1       1    512
+
 Legend: B rows, T tokens, D channels at a boundary, H the columns of a handle.
 """
 
@@ -123,6 +132,8 @@ class Boundaries:
             return values_BTD, [failed]
         pulls = []
         filled = 0
+        # Consecutive rows with the same `Handle.RANK` are pulled together. If the sender is context parallel, each of
+        # its ranks has other tokens of these rows. Its tensor parallel ranks have copies, of which one is chosen.
         for first_rank, rows_of_rank in groupby(handle_BH, lambda row: row[Handle.RANK]):
             first, *others = rows_of_rank
             rows_BTD = values_BTD[filled : filled + 1 + len(others)]

@@ -10,6 +10,9 @@ after the other:
                                        <-    whether it has the offer
     receives                           <=    sends
                                        <-    whether the offer is still the same
+
+Two rarer requests serve a newcomer that pulls a stage's state (`loans.py`): `about` returns an offer's description, and
+`waive` counts elements as sent that the reader has got from another replica.
 """
 
 from __future__ import annotations
@@ -123,7 +126,7 @@ class RankLinks:
         self._lock = threading.Lock()
         self._peers: dict[str, _Peer] = {}
         self._channels: dict[Channel, str] = {}
-        """All open ones, each with the id of its peer; empty until a reader has shown the secret."""
+        """Each open channel -> the id of its peer. The id is empty until a connecting reader has shown the secret."""
         self._ended = threading.Event()
         family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
         self._listener = socket.create_server((settings.host, 0), family=family)

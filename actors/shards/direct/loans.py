@@ -6,6 +6,13 @@ of a saved state, so the two may split their stage differently.
 
 Other replicas, the *helpers*, *share* the same state until their next update, and deliver a part of each large slice.
 Whatever a helper fails to deliver comes from the lender.
+
+The lender and the helpers call `lend_state`, which makes these offers on each rank. A helper's begin with "share".
+
+    ("state", commit)          no values; its `about` is the table of which rank has which `Piece` of each tensor
+    ("state", commit, name)    this rank's piece of the tensor `name`
+
+The borrower's engine reads from a `BorrowedState`, which first asks for the table, and then pulls slice after slice.
 """
 
 from __future__ import annotations
@@ -39,7 +46,7 @@ ASK_AGAIN_S = 0.02
 
 
 class LentTensors:
-    """Tensors that are offered where they are, and from a copy in the machine's memory once they have to change."""
+    """Offers an engine's tensors in place. Before the engine changes them, `detach` offers host copies instead."""
 
     def __init__(self, links: RankLinks) -> None:
         self._offers = links.offers

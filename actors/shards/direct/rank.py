@@ -56,6 +56,13 @@ class DirectRank:
 
     `handle` is called in a thread of its own, and all other methods in the engine's, in the order of the effects.
 
+    - An ordinary step calls `run` for each pass, and then `export`, `average`, `values_of` and `before_update`.
+      `average` is repeated if the protocol aborts an attempt.
+    - A replica that is behind calls `borrow_state`, and then `borrow_average` for each commit that it has missed since.
+    - Its peers call `lend`. One of them *lends* the state, which outlasts updates as a copy, and the later averages.
+      Others only *share* the state until their next update, to speed up the transfer.
+    - A spot check, which recomputes another replica's pass, calls `peek` and `project` (see `recompute.py`).
+
     Args:
         spec: the participant.
         rank: among its ranks.
@@ -82,13 +89,14 @@ class DirectRank:
         self.gradient_factor = 1.0
         """Fault injection: this replica's part of an average is multiplied by it."""
         self._room: Tensor | None = None
-        """The device's memory for an average, from the first one on."""
+        """The buffer that receives averages. It is allocated when it is first needed."""
         self._in_room: int | None = None
-        """The number of the `KeptGradient` that is complete there."""
+        """The number of the `KeptGradient` whose complete average is in `_room`, if any."""
         self._earlier: dict[int, Tensor] = {}
         """Earlier averages of the step, in the machine's memory. A new leader may have the voters decide on one."""
         self._offered_sums: Key = ()
         self._aborted_up_to = 0
+        """The requests to average are numbered, and those up to this number are aborted."""
         self._lent_state = LentTensors(links)
         self._lent_commit: int | None = None
         self._state_readers = 0

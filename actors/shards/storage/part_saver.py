@@ -3,9 +3,13 @@
 A thread locks the engine between two computations, copies one tensor, and writes it. An update that comes before the
 part is complete copies the remaining tensors first. Several ranks each copy their own slices at once, and write them.
 
-The protocol begins a checkpoint only when the one before is written, or of no use any more. Such a part is given up,
-and its copy is freed before the next one is taken. Its thread may hang in the store with the buffers of a few files.
-The next part's thread waits for it, so that those do not pile up either.
+The protocol begins a checkpoint only when the one before is written, or of no use any more. So an unfinished part of an
+earlier checkpoint is given up, and its copy is freed before the next copy is taken. The abandoned thread may hang in
+the store with the buffers of a few files. The next part's thread waits for it, so that such buffers do not pile up.
+
+A *part* is the share of a stage's tensors that one replica writes, and its *receipt* describes what was written. The
+order of calls is `PartSaver.begin`, `detach` before any update, and `wait`, which returns the receipt. One replica then
+passes all receipts to `finalize_parts`. *Averages* here are the optimizer's running averages, such as Adam's moments.
 """
 
 from __future__ import annotations
@@ -356,6 +360,8 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Gene
             if piece.name not in missing:
                 yield next(read)
             elif piece.name.replace(SECOND_MOMENT, f"{OPTIMIZER_STATE}step.") in saved and piece.name not in saved:
-                yield piece, empty(piece).zero_().neg_()  # `UNKNOWN`: the steps go on, but holders have kept no moments
+                # The checkpoint has the step count but no second moment. Holders, which keep a stage's state without
+                # training it, save such checkpoints.
+                yield piece, empty(piece).zero_().neg_()  # -0.0 is AdamW's `UNKNOWN`
             else:
                 yield piece, empty(piece).zero_()

@@ -107,7 +107,8 @@ class RankExchange:
 def open_exchange(own: OwnState) -> RankExchange:
     """Connect the ranks for one piece of work. A collective call, in the thread that uses the engine.
 
-    Any process of the machine may reach the address, so a rank proves itself with a secret.
+    Rank 0 draws 32 random bytes, `| name of the socket | secret |`, listens, and broadcasts them over the process
+    group. Any process of the machine may reach the socket, so each rank connects and sends `| secret | its rank |`.
     """
     rank = own.ranks.rank
     drawn = secrets.token_bytes(2 * _SECRET_BYTES)

@@ -3,6 +3,16 @@
 The *state* is the stage's parameters and optimizer state. It is saved as a snapshot, or *exported* for other replicas
 to fetch. `Shard` calls `begin` under the engine's lock, which fixes the moment, and later `save` or `provide` in
 another thread. Several ranks write one file *jointly*, each its own slices.
+
+An export (`ExportState`) takes one of four forms:
+
+- If it is read only until the next update (`is_live`), and the engine's state is in shared memory, nothing is written.
+- If it has a `timeline`, it is saved as that commit's snapshot, which the other replicas then read.
+- Otherwise it goes to `exported.state`.
+- After that has failed on the disk, the next export goes to an anonymous file in memory.
+
+With local steps, a snapshot may be an earlier state plus the averages of the rounds since (`store_round`). `restore`
+then loads that state, and applies each round again.
 """
 
 from __future__ import annotations
@@ -107,7 +117,7 @@ class StateSaver:
         self._views: dict[ExportState, list[Any]] = {}
         """The tensors of the states that will be provided from memory."""
         self._unshared: object = None
-        """Keeps the copy of the small tensors of the newest of them."""
+        """Keeps alive the shared copy of those tensors of the newest such state that were not in shared memory."""
         self._exported = states_folder(spec) / "exported.state"
         """The newest file for other replicas."""
         self._has_disk_failed = False
@@ -162,7 +172,9 @@ class StateSaver:
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
         for operation, tensors in list(self._tensors.items()):
-            patience_s = SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0  # a join stops no one
+            patience_s = (
+                SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0
+            )  # training does not wait for exports
             tensors.detach(role_of(self._spec).write_patience_s(patience_s), spill_folder(self._spec))
 
     def save(self, operation: SaveSnapshot) -> None:
