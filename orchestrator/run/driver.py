@@ -5,8 +5,24 @@ it ends itself.
 
 `starting.py` makes the driver. This file reads in the order of a run: connect to Ray, launch, watch and end.
 
-A *site* is the participants that one command runs, and a *launch* is one start of all of them. `start` is the config
-with the exact checkpoint that a launch begins with. The *note* is the file by which other commands find the run.
+A *launch* is one start of all of this site's participants. `start` is the config with the exact checkpoint that a
+launch begins with. The *note* is the file by which other commands find the run.
+
+A launch is repeated by three nested loops, each for another cause:
+
+    _train_on_any_nodes   a supervised run cannot go on with its nodes: restart from the newest checkpoint
+      _train              the checkpoint to resume from is damaged: take the one before it
+        _train_once       no loop: launch or take over the participants, and monitor them
+          _launch         a process dies while it starts, or the activations fit only if they are recomputed
+
+A run is *supervised* if its driver replaces lost participants (`elastic/supervisor.py`). The site's role decides how
+the driver ends:
+
+- Usually the site `starts_all` participants, and the run ends with its driver.
+- One of several invited sites `is_awaited`: after a signal it goes away, and the other sites wait for its return.
+- A site that has joined with a ticket, or belongs to a club, `returns`: the same command brings it back into the same
+  run, and continues its report. It does not choose the checkpoint.
+- A site that `manages` may stop the run for all. One that has joined with a ticket can only leave.
 """
 
 from __future__ import annotations
@@ -128,9 +144,9 @@ class Driver:
     A failure of the run, of Ray or of the disk becomes exit code 1 and a sentence in the report. `Driver.run` raises
     RunIdTakenError and ClusterUnreachableError, which leave no report, and passes on the exception of a bug.
 
-    A driver with a `living` site launches nothing, and goes on where the site's dead driver has stopped. `settings` are
-    the `command_settings` by which a later command is known to be the same. Everything beside launching and watching
-    is a `Feature`, and what differs between sites is in their `SiteKind`.
+    A driver with a `living` site *attaches*: it takes over the participants of a dead driver, and launches none unless
+    the run restarts. `settings` are the `command_settings` by which a later command shows that it may attach.
+    Everything beside launching and watching is a `Feature`, and what differs between sites is in their `SiteKind`.
     """
 
     def __init__(
@@ -161,6 +177,7 @@ class Driver:
         self._has_stopped_run = False
         """Whether a user or a program has asked this driver to end the run for all."""
         self._has_taken_over = living is None
+        """False while an attaching driver does not monitor the participants yet. If it fails then, they go on."""
         self.is_outlived = living is not None
         """Whether the run goes on without this driver: its participants have left, or it has not taken them over."""
         names = first_participants(config)
@@ -174,8 +191,8 @@ class Driver:
 
         Args:
             start: the config with the exact checkpoint to begin with.
-            news: about the data, and the choice of that checkpoint.
-            terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
+            news: events to report once the report is open, about the data and the choice of that checkpoint.
+            terminal: None to connect to a Ray cluster; else start one, with this file descriptor for its last messages.
         """
         outcome = "failed"
         failure = ""
@@ -340,7 +357,7 @@ class Driver:
             if outcome == "stopped":
                 outcome = feature.outcome_of_stop() or outcome
         self.is_outlived = outcome == "stopped" and not self._site.returns and monitor.all_have_left
-        if self.is_outlived:
+        if self.is_outlived:  # this site's participants have all left, and members elsewhere continue the run
             for line in hand_over_lines(config):
                 self._say(line)
         if outcome == "finished":
@@ -393,7 +410,7 @@ class Driver:
         churn: ScheduledChurn,
         check_commit: Callable[[CommitRecord], None],
     ) -> RunMonitor:
-        """Return what watches the participants, and passes on to the features what it sees."""
+        """Return the monitor of the participants, which also passes commits and statuses to the features."""
         record_samples(config, self._folder, self.telemetry)
 
         def on_commit(record: CommitRecord) -> None:
@@ -437,12 +454,14 @@ class Driver:
             self.is_outlived = self._site.is_awaited
             ending.go_away()
             return choice
+        # A contributor to an open run that has been resumed has nobody left who could let it leave.
         if is_request and not self._kind.leaves_on_request:
             return OnSignal.LEAVE
         if choice is OnSignal.LEAVE:
             self.is_outlived = self._site.manages
             ending.leave()
             return choice
+        # `detach` exits the process.
         if choice is OnSignal.DETACH:
             ending.detach()
         self._has_stopped_run = True
@@ -582,7 +601,7 @@ def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRe
     def check(record: CommitRecord) -> None:
         if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
             return
-        # A liar can report any loss.
+        # With `consensus.liars`, a member may report a false loss, which must not fail the run.
         if is_far_above(record.loss, expected, fine_tuning=fine_tuning) and not config.consensus.liars:
             raise RunFailedError(
                 f"the parameters of the checkpoint of commit {resumed.commit} have diverged: their loss is "

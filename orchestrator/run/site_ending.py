@@ -3,6 +3,10 @@
 A *site* is the participants that one command runs. The driver makes a `SiteEnding` after Ctrl+C, SIGTERM or a request
 to stop, and calls `choose`, then the method for that choice. *Stopping* ends the run for all sites. *Leaving* gives up
 this site's stages for good. *Going away* saves them for a later return. *Detaching* ends only the driver.
+
+Unless the user chooses otherwise at a terminal, `site.on_signal` decides. A site that runs alone stops the run, and one
+that has joined with a ticket leaves. One of several invited sites (`site.is_awaited`) goes away, and so does a club's
+machine. After `ray job stop`, the driver has only seconds, so it may exit while its participants still save.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class SiteEnding:
         monitor: watches these participants.
         features: are told of a stop, and of a detachment.
         console: for questions and waits.
-        interrupt: what has ended the watch.
+        interrupt: TerminatedError for SIGTERM, StopRequestedError for a request, and otherwise Ctrl+C.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class SiteEnding:
     def choose(self) -> OnSignal:
         """Return how the site ends. After Ctrl+C on a terminal, the user is asked whether the run should continue."""
         site = self._config.site
+        # A program's request to stop is meant for the whole run, unlike a signal to one of several invited sites.
         if site.is_awaited and isinstance(self._interrupt, StopRequestedError):
             return OnSignal.STOP_RUN
         may_stop = site.on_signal is OnSignal.STOP_RUN or site.is_awaited
@@ -125,7 +130,8 @@ class SiteEnding:
         if not isinstance(self._interrupt, StopRequestedError):
             self._notify("This machine saves its state and goes away. Ctrl+C again ends at once.")
         ignore_sigterm()  # a shutdown may repeat it
-        # A scheduler's SIGKILL may come long before the step under way ends.
+        # `leave` waits for the step under way, but a scheduler's SIGKILL may come long before that step ends.
+        # `interrupt` saves as soon as the shards have finished their passes, which may take `PASSES_S`.
         is_scheduled = isinstance(self._interrupt, TerminatedError) and bool(Place.here().job)
         is_at_once = is_scheduled or self._config.site.is_awaited
         calls = []

@@ -83,7 +83,12 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
 
 
 def _start(config: RunConfig, command_line: str, local: bool, console: Console, watch: Watch | None) -> int:
-    """Begin or resume a run, and return the exit code."""
+    """Begin or resume a run, and return the exit code.
+
+    The order matters. The data's fingerprint helps to find the store, checkpoints that an earlier start has left on the
+    nodes have to be collected before the store is chosen, and the store supplies the checkpoint. `config` names a
+    checkpoint only if the user has; `start` is the same config with the exact checkpoint and timeline.
+    """
     notify = console.print
     settings = command_settings(config)
     news: list[RunEvent] = []
@@ -105,6 +110,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:
         check_libraries(config)
+    # A resumed run has its weights in the checkpoint, except for the frozen ones of LoRA.
     if local and config.site.starts_all and (config.model.lora_rank or start.checkpoint.resumed is None):
         fetch_weights(config, console)
     folder = report_folder(config)

@@ -89,6 +89,9 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
 
     With the same pairs, the reference stays. With other pairs, or after a training run of another kind, the
     checkpoint's model becomes the reference. The config has its steps of calibration already. Raises ConfigError.
+
+    `train.scoring_steps` lists the start and end of each range: `[0, 12, 500, 512]` scores in steps 0 to 11 and 500 to
+    511.
     """
     before = saved_run(manifest)
     commit = manifest.id.commit
@@ -100,6 +103,7 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
         if not is_same and earlier and commit > earlier[-1].stop:
             _check_same_validation(manifest, config)
         is_complete = is_same and earlier[-1].stop <= commit
+        # Keep the earlier scoring if it is complete, or can go on in the same order. Otherwise score anew.
         if is_complete or (is_same and _scored(before) == _scored(config)):
             if (train.pairs, train.held_out_pairs) != (before.train.pairs, before.train.held_out_pairs):
                 report_event(ScoredPairsKept(before.train.pairs, before.train.held_out_pairs))
@@ -177,7 +181,8 @@ def after_skips(sample: int, commit: int, history: History, settings: Checkpoint
 def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
     """Return the config that validates on the samples of a checkpoint's run, whatever its microbatches and its seed.
 
-    A user who changes `train.validation_microbatches` asks for another number of them. Raises DataError.
+    The earlier choice is kept in `train.earlier_validation`: `8x4@0` is 8 microbatches of 4 samples, with seed 0. A
+    user who changes `train.validation_microbatches` asks for another number of samples. Raises DataError.
     """
     asked = config.train.validation_choice[0]
     train = replace(config.train, validation_microbatches=asked, earlier_validation="")
@@ -188,6 +193,7 @@ def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
     if has_earlier_invitation(config):
         return config
     microbatches, size, seed = validation_of(saved["train"]).validation_choice
+    # If the user asks for other microbatches, but for as many samples as before, keep the seed that chooses them.
     if asked != microbatches:
         if train.validation_samples != microbatches * size:
             return config
@@ -244,7 +250,10 @@ def resumed_losses(manifest: Manifest, config: RunConfig) -> list[float]:
 
 
 def with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
-    """Copy the checkpoint's history of sequence lengths, `train.earlier_rows`, and extend it if `seq_len` grows now."""
+    """Copy the checkpoint's history of sequence lengths, `train.earlier_rows`, and extend it if `seq_len` grows now.
+
+    `512@8000 1024@12000` means rows of 512 tokens up to sample 8,000, and of 1,024 up to sample 12,000.
+    """
     train = config.train
     saved = saved_settings(manifest)["train"]
     rows = saved.get("earlier_rows", "")

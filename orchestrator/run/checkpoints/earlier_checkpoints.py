@@ -4,6 +4,9 @@ A chain of resumed jobs is one training, although each job may have another run 
 earlier run of the chain, up to the checkpoint from which the next one resumed. These runs are *continued*. Finished
 models, branches and checkpoints of other data are *spared*. `resume.py` calls this module once it has chosen the
 checkpoint.
+
+For example, run A saves steps 100, 200 and 300, and the user resumes from step 200 as run B. B continues A up to step
+200, so it may delete step 100 in time. Step 300 is a branch and stays, and so does step 200, where the runs part.
 """
 
 from __future__ import annotations
@@ -104,12 +107,13 @@ def _ancestors(
         if manifest.run not in seen:
             seen.add(manifest.run)
             yield manifest.run, last
-        start = saved_settings(manifest).get("checkpoint", {})
-        for run, _, folder in (str(entry).rpartition("@") for entry in start.get("continued") or ()):
+        start_settings = saved_settings(manifest).get("checkpoint", {})
+        for run, _, folder in (str(entry).rpartition("@") for entry in start_settings.get("continued") or ()):
             if run not in seen and (id := CheckpointId.parse(folder)) is not None:
                 seen.add(run)
                 yield run, id
-        if (began := resumed_in_own_store(start)) is None:
+        # Go on with the start before this one: the newest checkpoint on the timeline that this start resumed from.
+        if (began := resumed_in_own_store(start_settings)) is None:
             return
         last = began  # that checkpoint may be gone, but not its timeline
         parents = [id for id in manifests if id.timeline == last.timeline < manifest.id.timeline]

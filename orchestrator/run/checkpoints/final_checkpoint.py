@@ -48,6 +48,10 @@ def show_checkpoint(
 ) -> bool:
     """Print where the run's model is, or why it is not kept; return whether the run ends with the checkpoint it should.
 
+    The cases are, in order: an unfinished run whose kind has its own last line; a site without a store; a finished run
+    whose final checkpoint is missing; and otherwise the best or last checkpoint, which may be the one that the run
+    resumed from. A run that has ended early also gets lines on the lost steps, and on how to continue.
+
     Args:
         config: of the run.
         events: of the run.

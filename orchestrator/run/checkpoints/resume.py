@@ -7,6 +7,13 @@ checkpoints never collide with earlier ones.
 An *invited* run has several sites, each with its own command, and its first participants are its *founders*. All sites
 must begin with the same checkpoint and timeline. A later site reads them from the run's *claim*, the file in the store
 that says which run writes there.
+
+A start is one of these:
+
+- A new training: `checkpoint.resume` is empty, or names the run's own store, which has no checkpoint yet.
+- A resume: `_resume` takes the newest usable checkpoint, or the one that `resume_commit` names.
+- An invited site that rejoins its run: it starts as the claim says, even if the store has newer checkpoints by now.
+- A site that has joined with a ticket, or belongs to a club: its settings name the start, so nothing is chosen.
 """
 
 from __future__ import annotations
@@ -141,6 +148,7 @@ def _run_to_rejoin(
         chosen = _resume(config, lambda event: None, frozenset()).checkpoint.resumed
         if chosen == CheckpointId.parse(claim.resumed):
             return None
+        # If nobody renews the claim, the run is dead. Rejoin it only if the founders' snapshots can continue it.
         if has_run_out(store, claim, say) and not _goes_on_from_disks(config, claim, report_event):
             return None
         return read_claims(store).get(config.run_id)  # another site may have resumed meanwhile
@@ -205,7 +213,12 @@ def _begins_here(settings: CheckpointConfig) -> bool:
 
 
 def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]) -> RunConfig:
-    """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
+    """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration.
+
+    First carry over the checkpoint's settings, since the calibration and scoring steps decide how many updates are
+    done. Then check that steps remain and that the data are the intended ones, report the choice, and find the first
+    sample.
+    """
     settings = config.checkpoint
     manifest, unusable = chosen_checkpoint(config, skip)
     # `earlier_rows` may have been read from a checkpoint that is skipped now, so read it again.
@@ -231,20 +244,20 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     if config.site.trains:  # the changes do not concern a run that only serves
         for change in changes:
             report_event(change)
-    first = after_skips(next_sample(manifest, config), manifest.id.commit, history, settings)
+    first_sample = after_skips(next_sample(manifest, config), manifest.id.commit, history, settings)
     if (history.values or history.mixes) and config.site.trains:
         mix = {MIX: history.mixes[-1][1]} if history.mixes else {}
         total = config.codec_steps.total(history.values.get(LAST_STEP, config.train.steps))
         report_event(SettingsSteered(manifest.id.commit, described(history.values | mix), total))
     steered = config.steering.configured.with_values(history.values).train
-    left_out = _steps_to_skip(manifest, config) * samples_per_step(vars(steered))
-    if left_out:
-        report_event(SamplesSkipped(first, left_out))
+    skipped_samples = _steps_to_skip(manifest, config) * samples_per_step(vars(steered))
+    if skipped_samples:
+        report_event(SamplesSkipped(first_sample, skipped_samples))
     settings = dataclasses.replace(
         settings,
         resume_timeline=manifest.id.timeline,
         resume_commit=manifest.id.commit,
-        first_sample=first + left_out,
+        first_sample=first_sample + skipped_samples,
         held_out=held_out,
         resumed_changes=history.to_text() if config.site.trains else "",
         resumed_best=resumed_best(manifest, config),
@@ -337,6 +350,7 @@ def resumed_loss(config: RunConfig) -> float | None:
         manifest = load_manifest(Store.open(settings.resume), settings.resumed)
     except CheckpointError:  # the participants report it
         return None
+    # `OPEN` marks the checkpoint of an open run, whose loss was reported by strangers.
     if OPEN in manifest.data_position or config.train.columns or may_raise_loss(manifest, config):
         return None
     return manifest.loss

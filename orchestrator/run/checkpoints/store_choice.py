@@ -4,6 +4,11 @@
 `telemetry.output`, named by a hash of the settings, so the same command finds it again. If the store has an unfinished
 training with the same data and settings, `checkpoint.resume` is set to it. A command that *goes back* to an older
 checkpoint or *skips* samples does so only on its first start (`going_back.py`).
+
+There are three cases. One of several sites uses the store that it was given (`_with_common_store`). A run with
+`checkpoint.url` uses that (`_with_named_store`). Any other run gets a folder such as `3fa91c07`, or `3fa91c07-2` if the
+first has a finished training (`_with_own_folder`). A Slurm job also recognises its folder by its run id, since it may
+be requeued with other nodes, and so with another layout.
 """
 
 from __future__ import annotations
@@ -98,7 +103,7 @@ def _with_common_store(config: RunConfig, say: Callable[[str], None]) -> RunConf
     settings = config.checkpoint
     if not settings.resume:
         return _with(config, resume=settings.url) if is_requeued(config) else config
-    # Whether it skips depends on the checkpoint: a site that rejoins the others starts as they have.
+    # Keep `skip_steps`: a site that rejoins must start as the others have. `resume.py` decides whether it applies.
     return _with(config, resume_commit=None, resume_timeline=None) if _was_applied(config, say) else config
 
 
@@ -124,7 +129,11 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
 def _with_own_folder(
     config: RunConfig, models: Path, say: Callable[[str], None], *, is_named: bool, may_repeat: bool
 ) -> RunConfig:
-    """Take the first folder of these settings that has their unfinished training; else the first free one."""
+    """Take the first folder of these settings that has their unfinished training; else the first free one.
+
+    If another run is using a folder of these settings, raise ConfigError, unless `may_repeat` or a run id of the user's
+    own (`is_named`) shows that a second training is intended.
+    """
     name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
     for url in map(str, sorted(models.glob("*/"))):
         if _is_of_this_job(url, config) and not why_in_use(Store.open(url), config, say):

@@ -4,6 +4,10 @@ A *claim* is a small file in the store that names the run and its driver's proce
 store is writable, has room and is free, then writes the claim and renews it until the run ends. A claim from this
 machine is live while its driver or its participants run. A claim from another machine is live until its lease runs out,
 which may take a wait to find out.
+
+A claim also records the checkpoint and the timeline with which the run began. Invited sites share one run id, so a
+claim with that id is no conflict for them. A driver that attaches uses `continued_claim`, and a restart
+`claimed_again`.
 """
 
 from __future__ import annotations
@@ -171,7 +175,8 @@ def why_in_use(
         claims = read_claims(store).values()
     for claim in claims:
         if claim.process_table == process_table():  # the same container and boot, so process ids can be compared
-            # A process that seems younger than the claim may be its writer, if the clock was set since.
+            # Two cases are in doubt, and the lease decides: a process with the claim's id runs but seems younger than
+            # the claim, as after the clock was set; or the run's participants may live on other nodes of its cluster.
             is_in_doubt = claim.process not in (0, os.getpid()) and is_running(claim.process)
             is_in_doubt |= claim.process != os.getpid() and may_live_elsewhere(claim.run)
             if _lives_here(claim, same=claim.run == config.run_id) or (
@@ -204,7 +209,7 @@ def is_used_here(store: Store) -> bool:
 def _lives_here(claim: RunClaim, *, same: bool) -> bool:
     """Whether a run that was started on this machine is under way, with or without its driver.
 
-    same: its id is that of the run that starts, which has claimed the id already.
+    `same`: the claim has the id of the run that is starting. That id is under way anyhow, so only the driver counts.
     """
     return _driver_lives(claim) or (not same and is_under_way(claim.run))
 

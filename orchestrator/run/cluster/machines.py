@@ -253,6 +253,9 @@ def reserved_nodes(
     with this process, so a driver that is killed leaves nothing behind. A participant that has started reserves its
     room itself.
 
+    The nodes are chosen in one of three ways. With `hosts`, the caller has chosen them. With `stages`, `spread` chooses
+    them if all participants fit now. Otherwise Ray does, and only those in `apart` are then placed by `spread`.
+
     Args:
         needs: of each participant. They may differ.
         timeout_s: how long to wait for room.

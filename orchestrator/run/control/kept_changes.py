@@ -7,6 +7,10 @@ the records have it.
 
 A *start* is the run's first launch, or any resume or restart. A value is *due* while the owner has ordered it and the
 voters of this start have not decided it.
+
+For example, the owner lowers the learning rate at step 120, and the run stops at step 130 with a checkpoint of step
+100. The journal has the change in `current`. The next start moves it to `due`, and the driver orders it again. Once
+that is decided, it is in `current` again, and a resume from a later checkpoint moves it to `earlier`.
 """
 
 from __future__ import annotations
@@ -64,7 +68,7 @@ class Notes:
     due: dict[str, Any] = field(default_factory=dict)
     """The values that the owner has given, and that this start has not decided yet."""
     due_since: int = 0
-    """The number of the owner's changes that this start had decided by then."""
+    """How many of the owner's changes were decided when `due` was last added to. Only later ones settle `due`."""
     founders: str = ""
     """Identifies the first participants of that start. A start that has saved nothing is repeated with others."""
 
@@ -167,7 +171,8 @@ class ChangeJournal:
         steering = self._config.steering
         current = [KeptChange(change.step, steering.resolved(change), change.skipped) for change in status.changes]
         if len(current) < len(notes.current):
-            # The participant that has answered may be behind. But far behind, it is of a new run in an emptied store.
+            # `status` has fewer changes than the journal. Usually its participant lags, so keep the journal's list.
+            # If it trains more than two rounds before the last change, this is a new run in an emptied store.
             is_far_behind = status.commit + 2 * steering.longest_round < notes.current[-1].step
             if not (is_far_behind and status.phase == RunPhase.TRAINING):
                 current = notes.current
@@ -188,10 +193,12 @@ class ChangeJournal:
         notes = Notes(start, configured, has_checkpoint=checkpoint.resumed is not None)
         is_same_training = checkpoint.resume.rstrip("/") == checkpoint.url.rstrip("/")
         is_emptied = checkpoint.resumed is None and stored.has_checkpoint
+        # A new training inherits nothing. A restart by the driver always continues the same training.
         if (is_emptied or not is_same_training) and not checkpoint.is_restart:
             return notes
         changes = stored.earlier + stored.current
         notes.earlier = [change for change in changes if change.step < checkpoint.first_commit][-MAX_LISTED:]
+        # A user who names a checkpoint gives up the changes after it.
         if self._is_chosen and not checkpoint.is_restart:
             return notes
         lost = [change.values for change in changes if change.step >= checkpoint.first_commit]

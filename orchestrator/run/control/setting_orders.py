@@ -49,7 +49,9 @@ from sharding.plan.steering import (
 )
 
 _ORDERED = (*STEERABLE, GO_BACK, SKIP_STEPS)
+# `now`, `+500`, `+10_000`
 _RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
+# The plus in `train={steps: +500}`
 _PLUS_IN_SECTION = re.compile(r":\s*['\"]?\+")
 
 
@@ -129,7 +131,7 @@ def checked_settings(
     if isinstance(values.get(LAST_STEP), int) and values[LAST_STEP] <= updates:
         raise ConfigError(f"The run is at step {updates} already. Set train.steps above it, or to +N for N more steps.")
     _check(config, members, after)
-    if table := _schedule_table(after):  # it is made for these numbers, whenever the change is decided
+    if table := _schedule_table(after):  # a custom schedule's table fits only these steps, so fix each `+N`
         values |= {key: value for key, value in resolved.items() if key in COUNTS_UPDATES} | table
     return values
 

@@ -52,7 +52,11 @@ COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold re
 def examine(
     config: RunConfig, addresses: Sequence[str], greeter: Greeter | None = None, measured: Sequence[str] = ()
 ) -> Iterator[Finding]:
-    """Yield what is found, one check after the other. Raises ConfigError for an invitation that cannot be read."""
+    """Yield what is found, one check after the other. Raises ConfigError for an invitation that cannot be read.
+
+    Without a `greeter`, the machine has no ticket, and only sees who answers at each address. With one, it also learns
+    whether the participants accept the ticket, and checks the path to those that do. See `show_findings`.
+    """
     use_proxy(config.mesh.proxy)
     yield from check_packages()
     yield from check_devices()

@@ -5,6 +5,9 @@ them. The replica on the CPU is the *reference*.
 
 DeepSpeed knows one kind of device in a process. So each replica has its own process; both run the same code, and
 exchange their results as they go. Passes may differ by rounding. Weights must have the same bits after every update.
+
+`Replica.exchange` blocks until the other side calls it too, so both sides must make the same calls in the same order.
+Only the timing trials (`_speed`, `_open_plan`) exchange nothing: there, the reference returns at once.
 """
 
 from __future__ import annotations

@@ -38,8 +38,8 @@ MIN_TRANSFER_S = 2.0
 MAX_TRANSFER_S = 6.0
 BYTES_OF_ONE = TEST_BYTES // 16
 BYTES_OF_SEVERAL = TEST_BYTES * 5 // 16
-"""A transfer over one or over several connections ends early at these sizes. Both directions together then stay far
-enough below `TEST_BYTES` for the bytes under way."""
+"""A transfer over one or over several connections ends early at these sizes. Both directions together then take 3/4 of
+`TEST_BYTES`, which leaves room for the bytes under way."""
 THREADS = 8
 """The number of connections where one thread is the bottleneck: on a fast line with a short round trip."""
 SAMPLE_S = 0.02

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 NOT_FINITE = 1e30
 """The value that stands for a difference that is no number, which JSON cannot hold."""
+# Matches `'/home/a b/x'` and `/tmp/x`, but neither `and/or` nor `https://host/x`.
 PATH = re.compile(r"""(['"])/.*?\1|(?<![\w:/])/\S+""")
 
 

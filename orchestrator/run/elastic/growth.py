@@ -53,13 +53,13 @@ class Growth:
         self._fewer_stages = 0
         """The number of stages if the launch has fewer than the layout, else 0. Each then has one participant."""
         self.lacking = 0
-        """The number of wanted participants for which the cluster has no room."""
+        """The number of wanted participants without room. `Supervisor` asks the autoscaler for their nodes."""
         self._avoided_until: dict[str, float] = {}
         self._failures = Counter[str]()
         """Node -> the number of failures there, which sets its backoff."""
         self._node_names: dict[str, str] = {}
         self._going: set[str] = set()
-        """The participants that have gone or will go, and whose end has already been handled."""
+        """The participants that have gone or will go. `note` handles each once, and `handle` does not count them."""
         self._told_silent: set[str] = set()
         self._just_died: dict[tuple[str, str], float] = {}
         """(Node, participant) -> when the participant was found dead on a node that seemed alive."""
@@ -98,7 +98,12 @@ class Growth:
         return {node: state.room for node, state in nodes.items() if state.room and node not in self._avoided_until}
 
     def note(self, now: float, seen: Observation) -> Iterator[Action]:
-        """Take note of who has gone or will go, and yield what the user should know."""
+        """Take note of who has gone or will go, and yield what the user should know.
+
+        A participant goes for one of these reasons, in the order of the branches: its node was warned of its end, a
+        user has sent it away, the whole run has ended, its node is lost, it has failed, or its process has died. It is
+        then added to `_going`, so that `handle` no longer counts it.
+        """
         lost: dict[str, list[str]] = {}
         for (node, name), died_at in list(self._just_died.items()):
             if now - died_at > VERDICT_S:
@@ -163,6 +168,7 @@ class Growth:
         staying = [state for state in seen.participants if state.name not in self._going]
         self._admitted = {state.name for state in staying if state.is_member or state.name in self._admitted}
         served_stages = {state.stage for state in staying} - {-1}  # -1: it has no stage yet
+        # While a stage has no participant, the avoidance is not renewed, so after `SICK_S` a sick node may be used.
         if len(served_stages) >= (self._fewer_stages or self._stages):
             for node in self._health.sick:
                 self._avoided_until[node] = max(self._avoided_until.get(node, now), now + SICK_S)
@@ -170,7 +176,7 @@ class Growth:
         sizes = Counter(state.stage for state in staying)
         for state in staying:
             is_unfit = state.node in self._health.sick and state.name not in self._admitted
-            # The only taker of a lost stage may still be able to load a checkpoint.
+            # Spare a stage's only participant if no other node has room: it may still be able to load a checkpoint.
             is_needed = state.stage >= 0 and sizes[state.stage] == 1 and not has_other_node
             if is_unfit and not is_needed and state.phase != RunPhase.STARTING:
                 self._going.add(state.name)
@@ -200,7 +206,8 @@ class Growth:
 
         self._started_at = {node: at for node, at in self._started_at.items() if now - at < SETTLE_S}
         self._started_at |= {start.node: now for start in starting}
-        # Ray frees the room of a participant that restarts, and it needs that room again.
+        # Skip nodes whose free room may be overstated: a newcomer has not reserved its room yet, or a silent
+        # participant may be restarting. Ray then frees its room, which it will need again.
         in_doubt = {state.node for state in staying if state.silent_s} | self._started_at.keys()
         room = {node: count for node, count in self.room(now, seen.nodes).items() if node not in in_doubt}
         load = Counter(state.node for state in staying)

@@ -63,13 +63,14 @@ class Layouts:
         stages = partition(config.model, layout.stages, layout.layers_per_stage)
         largest = max(stage_bytes(config.model, stage) for stage in stages)
         self.rule = Resizing(layout.stages, LAUNCH_S + largest / LOAD_BYTES_PER_S)
+        """Decides when to change the layout. `rule.size` is the layout of the newest launch."""
         self.rule.size = self._size_of(config)
         self._fewest_stages = 1
         """Layouts with fewer stages have failed, although they seemed to fit."""
         self._found: tuple[object, Size | str] = (None, "")
         """A cache: the inputs of the last call of `fastest_smaller`, and its result."""
         self._obstacle = ""
-        """Why the run cannot go on in fewer stages; empty unless that keeps it waiting."""
+        """Why the run cannot use fewer stages, as last told to the user; empty unless the run waits for room."""
         self._step_times = deque[float](maxlen=RECENT_STEPS)
         self._newest: CommitRecord | None = None
 
@@ -125,7 +126,7 @@ class Layouts:
         return 0.0 if self._newest is None else self._newest.seconds
 
     def give_up_untried(self) -> bool:
-        """After a failed launch, rule out its layout if that is a smaller one without a step. Return whether it was."""
+        """Rule out a smaller layout whose launch has failed before its first step. Return False for any other."""
         if not self.is_smaller or self.rule.has_trained:
             return False
         self._fewest_stages = self.rule.size.stages + 1
@@ -133,11 +134,11 @@ class Layouts:
 
     def note_room(self, now: float, nodes: Sequence[Machine]) -> int:
         """Return the number of participants that the cluster has room for, and pass it on to `Resizing`."""
-        places = room_for(nodes, self._needs)
-        self.rule.note_room(now, places)
-        if places >= self._full.layout.stages:
+        room = room_for(nodes, self._needs)
+        self.rule.note_room(now, room)
+        if room >= self._full.layout.stages:
             self._obstacle = ""
-        return places
+        return room
 
     def why_shrink(self, now: float, nodes: Sequence[Machine], setback: Setback) -> str:
         """Return why participants that wait for a lost stage should stop; empty if they should wait on."""
@@ -155,11 +156,11 @@ class Layouts:
     def why_grow(self, now: float, nodes: Sequence[Machine], status: MeshStatus, most_replicas: int) -> str:
         """Return why a run that trains in fewer stages should save and stop; empty if it should go on."""
         stages = self._full.layout.stages
-        places = room_for(nodes, self._needs)
+        room = room_for(nodes, self._needs)
         best = None
-        if places >= stages:
-            best = Size(stages, min(places // stages, most_replicas))
-        elif places > self.rule.size.stages:
+        if room >= stages:
+            best = Size(stages, min(room // stages, most_replicas))
+        elif room > self.rule.size.stages:
             best = self._smaller(now, nodes)
         remaining_s = (status.total_steps - status.commit) * self._step_s
         if not self.rule.should_grow(now, best, remaining_s) or best is None:

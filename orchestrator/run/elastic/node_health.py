@@ -5,7 +5,7 @@ each of them elsewhere, and dismisses it only when that has the stage's state. S
 sick node works on if the cluster has no other.
 
 Another node does not help if the cause is a shared folder, the store or the model. That is assumed if all nodes have
-the trouble, or if several successors have come to nothing.
+the trouble, or if `MAX_FUTILE` successors have failed to start or fallen sick themselves.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class NodeHealth:
         self._incidents: dict[tuple[str, Trouble], deque[float]] = {}
         """(Node, kind of trouble) -> the times of its newest incidents."""
         self._without_votes: set[str] = set()
-        """The participants whose disks refuse their votes. They report only the beginning and the end of that."""
+        """The participants that cannot write their votes to disk. They report only when that begins and ends, so each
+        `note` in between counts it again."""
         self._nodes: dict[str, str] = {}
         """The node of each participant."""
         self._is_replacing = False
@@ -146,6 +147,7 @@ class NodeHealth:
             self._incidents.pop((self._nodes[name], NO_VOTES), None)
         elif trouble is NO_VOTES:
             self._without_votes.add(name)
+        # A `planned` loss of state was ordered by the run, and a `skipped` snapshot only found the disk busy.
         elif trouble is not None and not (event.data.get("planned") or event.data.get("skipped")):
             self._add(now, self._nodes[name], trouble)
 

@@ -1,15 +1,21 @@
 """Decides which voters a driver removes, so that a run which has lost its quorum goes on with the others. Pure.
 
 `Recovery` calls `QuorumRepair` at each poll. A participant that the driver has started holds a *lease* from Ray's head,
-and takes no part in steps without it. A *guest* is a member that has joined with a ticket instead.
+and takes no part in steps without it. A *guest* is a member that has joined with a ticket instead. A member is *lost*
+if its peers cannot reach it, *missed* if the driver cannot either, *dead* if it is gone for good, and *fenced* once its
+lease has ended, too.
 
-Voters that seem dead may only be cut off. Among a driver's own participants that does no harm, however many they are:
-Ray's head lets only one side decide (`actors/steps/member/tie_break.py`). So the choice is only one of cost.
+Lost voters may be alive and merely cut off. Without guests (`_given_up`), removing any number of them is still safe:
+Ray's head lets only one side decide (`actors/steps/member/tie_break.py`). So the driver only weighs waiting against
+removing.
 
-A guest with a ticket cannot reach the head, so a view with guests needs the stricter rules of Paxos. Half of the voters
-are no quorum, so whatever was decided has a vote among the others; they are removed once their leases have ended. One
-voter can even be removed while it lives, since each quorum with it overlaps each one without it, as in Raft's changes
-of a single server. More than half may have trained on by themselves, and then only a restart helps.
+A guest cannot reach the head, so a view with guests needs the stricter rules of Paxos (`_among_guests`):
+
+- Lost voters that are no quorum, such as 2 of 4, are removed once they are fenced. Every decision has a vote among the
+  remaining voters, so none is forgotten.
+- A single lost voter can be removed even while it lives, since each quorum with it overlaps each quorum without it, as
+  in Raft's changes of a single server.
+- Lost voters that are a quorum, such as 3 of 4, may have trained on by themselves. Then only a restart helps.
 """
 
 from __future__ import annotations
@@ -52,8 +58,8 @@ class QuorumRepair:
         self._stages = stages
         self._first_commit: int | None = None
         self._has_seen_step = not has_attached
-        """Whether this driver has launched the run or seen a step. Until then, an earlier driver may have signed a
-        removal whose side goes on without being seen."""
+        """Whether this driver has launched the run or seen a step. Until then, an earlier driver may have removed other
+        voters, and the members that it kept may train on unseen."""
         self._lacking_since = math.inf
         self._removal: RemoveVoters | None = None
         self._sent_at = -math.inf

@@ -7,9 +7,10 @@
     no member is left ────────────────────────────────┘
 
 `Supervisor` calls `Recovery.handle` at each poll, and carries out the actions. A *holder* is a participant that has had
-a stage's state, a *founder* is one of a launch's first participants, and a *guest* has joined with a ticket.
+a stage's state and is not known to be dead, a *founder* is one of a launch's first participants, and a *guest* has
+joined with a ticket.
 
-A node that Ray has declared dead may only be cut off, and its participants may train on. So each holds a *lease* from
+A node that Ray has declared dead may only be cut off, and its participants may train on. So each needs a *lease* from
 Ray's head, and takes no part in steps without it. A dead participant is *fenced* once its lease has certainly
 ended. A restart gets a new timeline and new participants only once all the old ones are fenced.
 """
@@ -53,7 +54,12 @@ STUCK_BYTES_PER_S = 10e6
 
 
 class Recovery:
-    """Follows one launch of a run. `spec` is that of any participant. `handle` is called several times a second."""
+    """Follows one launch of a run. `spec` is that of any participant. `handle` is called several times a second.
+
+    A launch has three phases. Until the founders' first decision, `_view` is at most 0, and any loss ends the launch.
+    Then `_keep_going` repairs losses, and `may_grow` lets `Supervisor` start newcomers. Once `_stop` has set
+    `why_restarting`, `_finish_stop` ends the participants, and finally yields `Restart`.
+    """
 
     def __init__(self, spec: ParticipantSpec, *, has_attached: bool = False) -> None:
         setup = step_setup(spec)
@@ -68,7 +74,8 @@ class Recovery:
         self._holders: dict[str, int] = {}
         """Name -> stage, of the participants that have had that stage's state. They may have it on their disks."""
         self._dead_since: dict[str, float] = {}
-        """When each was first seen to be gone for good. Minus infinity if it has said itself that it has ended."""
+        """Name -> when the participant was first seen to be gone for good. It is minus infinity if the participant has
+        reported its own end, since no lease has to run out then."""
         self._failure = ""
         """The error, if any, with which the last holder of a stage has ended."""
         self._view = -1
@@ -122,6 +129,8 @@ class Recovery:
         yield from (Kill(state.name) for state in living if state.silent_s > HUNG_S)
         if self._waits_for_node(living):  # that may take hours, and a restart would not shorten it
             self._paused_since = math.inf
+        # The mesh can give a lost stage to a newcomer only if `train.on_stage_lost` allows it, the run has begun, some
+        # holder is left, and the stage's last holder has not ended with an error.
         can_replace = self._may_lose_stage and self._view > 0 and bool(self._holders) and not self._failure
         if (lost := self.lost_stages) and not can_replace:
             yield from self._without_stages(
@@ -133,7 +142,10 @@ class Recovery:
             yield from self._restore_quorum(now, seen.status, living)
 
     def _is_newest(self, status: MeshStatus, living: Sequence[ParticipantState]) -> bool:
-        """Whether no living participant knows a later view. Ray's head tells them of one that only the dead knew."""
+        """Whether `status` describes the newest view that counts.
+
+        Without guests, only the views of the living count: Ray's head tells them of a view that only the dead knew.
+        """
         newest = self._view if has_guests(status) else max((state.view for state in living), default=self._view)
         return status.committed_view >= max(1, newest)
 

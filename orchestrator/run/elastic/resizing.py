@@ -4,9 +4,9 @@
 *launch*: all participants stop, and new ones start from a checkpoint.
 
 This is the ski-rental problem: waiting is like renting, and a smaller layout like buying. Each second of waiting costs
-the training that the smaller layout would have done. The detour costs its launches and the steps that it repeats.
-Without any knowledge, it is best to wait until both are equal, which never costs more than twice the better choice. The
-waits that the run has seen move that moment.
+the training that the smaller layout would have done. The smaller layout costs two launches, there and back, and the
+steps that it repeats. Without any knowledge, it is best to wait until both are equal, which never costs more than twice
+the better choice. The waits that the run has seen move that moment.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ class Size:
 
 @dataclass(frozen=True)
 class Setback:
-    """What a run with a lost stage would give up. A newcomer continues from snapshots, but other stages cannot."""
+    """What a run with a lost stage gives up by changing its layout. Snapshots fit only the stages that wrote them."""
 
     steps: int = 0
-    """The steps that only other stages would repeat."""
+    """The steps that a smaller layout would repeat from the checkpoint, and a newcomer with a snapshot would not."""
     obstacle: str = ""
-    """Why it must not give them up; empty if it may."""
+    """Why the run must not give up those steps; empty if it may."""
 
 
 def setback(status: MeshStatus, first_commit: int) -> Setback:

@@ -3,9 +3,15 @@
 Each `poll` builds an `Observation` of the nodes and the participants. `Growth` then decides where to start or dismiss
 participants, `Recovery` when to remove voters or to restart, and `Layouts` when to change the number of stages.
 
-A *launch* is one start of all participants, so each restart begins a new one. Between two launches the driver calls
-`launch_ended` and `wait_for_room`. *Room* is the free CPUs and GPUs for a participant. `Holds` reserves room that the
-run will need, and `Demand` asks Ray's autoscaler for more.
+A *launch* is one start of all participants, so each restart begins a new one. *Room* is the free CPUs and GPUs for a
+participant. `Holds` reserves room that the run will need, and `Demand` asks Ray's autoscaler for more.
+
+The driver and its monitor call the methods in this order:
+
+    smaller_first_launch → launch → begin → poll, poll, ... → close → clear_head
+
+After a RestartNeededError, it calls `launch_ended → wait_for_room`, and goes on with `launch`. A driver that has
+attached to living participants starts at `begin`.
 """
 
 from __future__ import annotations
@@ -78,13 +84,13 @@ from orchestrator.telemetry.records.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 0.5
-"""The time between two looks at Ray's nodes. A run that lacks room looks after each round of polls."""
+"""The time between two looks at Ray's nodes. A run that lacks room looks at every poll."""
 SETTLING_INTERVAL_S = 0.1
 """The shorter interval while reserved room passes from ended participants to the driver, or on to new ones."""
 RELEASE_S = 2.0
 """The time that Ray has to show room that was given back."""
 ANSWERING_S = 2.0
-"""A participant that owes an answer for longer may be on a node that has died."""
+"""A participant whose poll is unanswered for longer may be on a node that has died."""
 
 # A silent node is reported to this many participants, until gossip would have given up on it by itself.
 WITNESSES = 3
@@ -97,7 +103,8 @@ SMALLER_S = 3.0
 def is_supervised(config: RunConfig, *, has_own_cluster: bool) -> bool:
     """Whether a run's driver replaces and adds participants.
 
-    Several sites and open runs have others who decide on that, and a simulation's schedule has to be all that happens.
+    It does not in a run of several sites or an open run, whose members join by themselves, nor with scheduled `faults`
+    or `churn`, which have to be the only changes. On a cluster that it has started, it does only if the run `grows`.
     """
     is_plain = config.site.starts_all and config.site.trains and not kind_of_run(config).admits_members
     can_change = not has_own_cluster or config.grows
@@ -226,6 +233,7 @@ class Supervisor:
             self._telemetry.report(event)
             if isinstance(event, NewcomerFailed):
                 self._growth.failed_on(now, node)
+        # Handle losses and the layout first: either may begin a restart, and then no newcomer is started.
         for action in [*self._growth.note(now, seen), *self._recovery.handle(now, seen)]:
             self._carry_out(action, polled)
         self._review_layout(now, seen)

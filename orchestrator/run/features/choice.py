@@ -44,9 +44,11 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     if config.telemetry.profile_steps and site.trains:
         yield ProfilerTraces(context)
     yield VoterRemoval(context)
+    # A driver that attaches keeps its predecessor's choice. Otherwise only an existing cluster needs a mirror.
     is_mirrored = bool(config.checkpoint.copies) if context.has_attached else not context.has_own_cluster
     if is_mirrored and may_keep_on_nodes(config):
         yield MirroredCheckpoints(context)
+    # The trustees of a sealed (encrypted) run and the contributors of an open run read the store themselves.
     has_other_readers = config.checkpoint.is_sealed or kind_of_run(config).admits_members
     needs_common_store = site.starts_all and site.trains and has_other_readers
     if needs_common_store and not (context.has_own_cluster or context.has_attached):

@@ -100,6 +100,8 @@ class MirroredCheckpoints(Feature):
                 )
             is_first = not (config.checkpoint.is_restart or self.context.is_checkpoint_named)
             nodes = [ParticipantDisk(actor) for actor in self.context.actors()]
+            # After a loss of Ray's head, nodes with a later checkpoint may have returned only since this launch's
+            # checkpoint was chosen. A restart collects that checkpoint.
             if is_first and is_supervised(config, has_own_cluster=False) and has_later_step(config, nodes):
                 raise RestartNeededError("nodes have come back with a later checkpoint")
 

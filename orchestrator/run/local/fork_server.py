@@ -60,6 +60,7 @@ def serve(listener: socket.socket) -> Request | None:
     while True:
         readable = _wait([sys.stdin, listener, *waiting.values()], waiting)
         for pid, client in list(waiting.items()):
+            # A client sends nothing after its request, so a readable socket means that the client has ended.
             _look_after(pid, waiting, kill=client in readable or sys.stdin in readable)
         if sys.stdin in readable:
             return None

@@ -3,6 +3,9 @@
 Such a command may wait for hours without a Ray cluster, so `tessera status` cannot ask Ray about it. Instead, it holds
 a lock file in the participant's folder, and writes into it why it waits. Machines that share a home folder may not see
 each other's locks, so it also keeps a lease (`shared_home.py`).
+
+A participant's folder is named `RUN/PARTICIPANT`. Other commands talk to the running one through marker files there,
+such as `LEAVE` and `PAUSE`. The command may replace its own process, and then holds no lock for a moment.
 """
 
 from __future__ import annotations
@@ -24,13 +27,14 @@ from orchestrator.run.local.machine import is_on_network
 from orchestrator.run.local.shared_home import LEASE_S, Place, in_turn, is_leased_elsewhere, leased
 
 LOCK = "join.lock"
-"""The lock file. It contains the id of the process, and after a space why it waits."""
+"""The lock file. It contains the command's process id, a space, and why the command waits; nothing if it works."""
 PLACE = "place.lock"
 """The note that says where the command runs, for machines and jobs that share a home folder."""
 TURN = "turn.lock"
 """The marker by which commands take turns at acquiring the lock; see `in_turn`."""
 FURTHER_SEAT = "-seat"
-"""With a number, it ends the name of a contributor's folder if another machine or job has the one without it."""
+"""A contributor's folder is `NAME`. If another machine or job is using that, this one takes `NAME-seat` and a
+number."""
 IN_PART = "restored-in-part.lock"
 """Marks a folder from a damaged backup. Until its command has run, another backup may complete it."""
 

@@ -1,10 +1,10 @@
-"""Starts a local Ray cluster for one run, inside a separate owner process, so that it can outlive the driver.
+"""Starts a local Ray cluster for one run, inside a separate *cluster process*, so that it can outlive the driver.
 
-`LocalCluster` is the driver's handle, and `main` is the owner process. The owner runs in its own session, so Ctrl+C
-in the terminal reaches only the driver. It starts Ray, prints the address, and waits for its standard input to close.
-The driver writes `end` when it is done. If the driver dies, standard input closes without it: the cluster then stays
-until the last participant has ended. Ray's processes do not get a scheduler's signals, so that a run can write its last
-checkpoint when all its processes are signalled.
+`LocalCluster` is the driver's handle, and `main` is the cluster process. That runs in its own session, so Ctrl+C
+in the terminal reaches only the driver. It starts Ray, prints `RAY host:port` or an error, and waits for its standard
+input to close. The driver writes `end` when it is done. If the driver dies, standard input closes without it: the
+cluster then stays until the last participant has ended. Ray's processes do not get a scheduler's signals, so that a run
+can write its last checkpoint when all its processes are signalled.
 
     python -m orchestrator.run.local.local_cluster \\
         '{"dashboard": false, "object_store_mb": 99, "temp": "/tmp/x", "terminal": 2}'
@@ -121,8 +121,8 @@ class LocalCluster:
     def _give_up(self) -> str:
         """Kill all processes of a cluster that does not start; return the message."""
         with contextlib.suppress(psutil.Error):
-            owner = psutil.Process(self.pid)
-            kill_processes([*owner.children(recursive=True), owner])
+            cluster_process = psutil.Process(self.pid)
+            kill_processes([*cluster_process.children(recursive=True), cluster_process])
         return f"it has not started within {START_TIMEOUT_S:.0f} s. The machine may be too busy"
 
     def save_errors(self, path: Path) -> None:

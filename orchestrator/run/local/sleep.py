@@ -48,22 +48,22 @@ def kept_awake(say: Callable[[str], object]) -> Iterator[None]:
 
     The request depends on a pipe from this process, so it also ends if the process is killed.
     """
-    holder = None
+    inhibiting = None
     released = threading.Event()
     quiet = subprocess.DEVNULL
     if command := inhibitor():
         try:  # in its own session, Ctrl+C does not end it before the last checkpoint
-            holder = subprocess.Popen(
+            inhibiting = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
             )
         except OSError:
             say(MAY_SLEEP)
-    if holder is None:
+    if inhibiting is None:
         yield
         return
 
     def watch() -> None:
-        holder.wait()
+        inhibiting.wait()
         if not released.is_set():
             say(MAY_SLEEP)
 
@@ -73,10 +73,10 @@ def kept_awake(say: Callable[[str], object]) -> Iterator[None]:
         yield
     finally:
         released.set()
-        assert holder.stdin is not None
-        holder.stdin.close()
+        assert inhibiting.stdin is not None
+        inhibiting.stdin.close()
         watcher.join(END_S)
-        holder.kill()
+        inhibiting.kill()
 
 
 class WorkClock:

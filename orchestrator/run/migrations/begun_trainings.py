@@ -101,7 +101,11 @@ def _checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
 
 
 def with_former_data(config: RunConfig, has_its_fingerprint: Callable[[RunConfig], bool]) -> RunConfig:
-    """Let a repeated command read its data as an earlier release has, if that has left this training unfinished."""
+    """Let a repeated command read its data as an earlier release has, if that has left this training unfinished.
+
+    The candidates are trainings with former defaults, or else unfinished ones that packed their data and left
+    `data.join_rows` unset. The first whose fingerprint today's data can reproduce is taken.
+    """
     if config.checkpoint.resume or config.data.fingerprint:
         return config
     if config.checkpoint.has_former_defaults:

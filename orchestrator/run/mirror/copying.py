@@ -125,6 +125,7 @@ class LaunchCopies:
             deletes: whether the rules also delete older checkpoints of the store.
         """
         store = self.store
+        # Marks record which layers each participant has held; see `site_shares.py`.
         marks = {path.rpartition("/")[2] for path in self._files if path.startswith(f"{HOLDINGS}/")}
         write_marks(store, sorted(marks - stored_marks(store)))
         policy = RetentionPolicy.of(rules)
@@ -169,7 +170,11 @@ class LaunchCopies:
             clean_up_run(store, rules, brought.run, time.time(), ())
 
     def _copy(self, manifest: Manifest) -> None:
-        """Copy one checkpoint, its manifest last. Raises IncompleteError if a file cannot be had, and StoreError."""
+        """Copy one checkpoint, its manifest last. Raises IncompleteError if a file cannot be had, and StoreError.
+
+        The manifest has the hash of each stage's index files, and each index has the hashes of its data files. So the
+        indexes are copied first, and verify the data. `pin` keeps the nodes from deleting the checkpoint meanwhile.
+        """
         store = self.store
         id = manifest.id
         self._call_all(pin, id.folder)

@@ -1,9 +1,15 @@
 """Polls the participants of a run, and forwards their commits and events to the telemetry until the run ends.
 
-Once the participants are started, the driver calls `RunMonitor.wait_for_end`. Each round of that loop asks every
+Once the participants are started, the driver calls `RunMonitor.wait_for_end`. Each pass of that loop asks every
 participant for its news, passes them on, lets the supervisor act if there is one, and checks whether the run has ended.
-The monitor only observes: the participants train without it. A *site* is the participants that one driver has started,
-and an *era* counts the run's rollbacks.
+The monitor only observes: the participants train without it. An *era* counts the run's rollbacks.
+
+Ordinarily, the run fails here if a participant reports a failure, or if none answers for a minute. Three cases differ:
+
+- A *supervised* run (`supervise`) replaces participants. One participant's failure is left to the supervisor, unless it
+  reports a damaged checkpoint, and silence has no limit while some participant may still return.
+- A *patient* monitor (`is_patient`, in a club) also waits without a limit, since members are often away.
+- A *resting* monitor (`rests`, for a club or a contributor) uses long polls while there is no news.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ QUIET_S = 5.0
 """After this time without news, a monitor that `rests` stops polling, and lets its participants answer when they have
 some."""
 POLL_TIMEOUT_S = 0.5
-"""How long one round of polling waits for answers. Those that are late are taken in a later round."""
+"""How long one pass of the loop waits for answers. Late answers are taken in a later pass."""
 ABSENT_POLL_INTERVAL_S = 2.0
 """How often a participant that is lost or has left is polled, in case it comes back."""
 LOST_AFTER_S = 20.0
@@ -79,21 +85,22 @@ class PolledParticipant:
     is_stopping: bool = False
     """Whether its process has begun to stop with a last checkpoint."""
     is_dead: bool = False
-    """Whether Ray has said that it does not start it again, so that waiting for it would be in vain."""
+    """Whether Ray has reported that it will never restart the actor."""
     may_be_back: bool = False
-    """Whether only one poll has failed. Ray says so seconds late, so a new process may have news already."""
+    """True after the first poll that fails with actor death. Ray reports deaths seconds late, so the restarted actor
+    may already have news; poll again before ending."""
     last_commit: tuple[int, int] = (0, 0)
     """Era and commit of the newest record that was received."""
     answer: PollAnswer | None = None
     """Its newest answer."""
     owes_since: float | None = None
-    """When the first poll was sent that it has not answered."""
+    """When its oldest unanswered poll was sent; None if it has answered the newest one."""
     notice_s: float | None = None
     """The seconds of warning that it was given before its node ends; None without a warning."""
     end_reason: str = ""
     """Why it has failed, or stops the run."""
     events: list[Event] = field(default_factory=list)
-    """The events that the newest round of polls has brought."""
+    """The events that the newest pass of the loop has brought. `Supervisor` reads them."""
 
     @property
     def is_answering(self) -> bool:
@@ -120,14 +127,14 @@ class RunMonitor:
         faults: faults that hit the driver.
         churn: scheduled joins and leaves.
         check_commit: called with each commit; may raise RunFailedError.
-        renew: called about once a second with a MeshActor that answers.
+        renew: extends tickets. It is called about once a second with a MeshActor that answers.
         is_told_to_leave: whether a user has asked this site to leave, by another command.
         save_grace_s: `SAVE_GRACE_S` for this run's stages.
         on_status: called about once a second with the status that a participant reports.
         after: the last commit that the report has from an earlier driver.
         is_patient: wait without a limit for participants that do not answer, as a hosted run does.
         rests: wait for news while there is none. `on_status` and `renew` are then called only every few seconds.
-        supervise: called after each round of polls. With it, the failure of one participant is not that of the run.
+        supervise: called in each pass of the loop. With it, the failure of one participant is not that of the run.
     """
 
     def __init__(
@@ -150,7 +157,7 @@ class RunMonitor:
         self._supervise = supervise
         self._rests = rests
         self._standstills = None if is_patient else StandstillLog()
-        """None for a hosted run, which waits for its members every day, and has calmer words for that."""
+        """None with `is_patient`: waiting for members is normal in a club, so it is not logged as a standstill."""
         self._news_at = time.monotonic()
         self._on_status = on_status
         self._is_patient = is_patient or supervise is not None
@@ -174,12 +181,12 @@ class RunMonitor:
         self._step_s = 0.0
         """The duration of the newest commit."""
         self._round_step = 0
-        """The step under way in a round of local steps, of which no commit tells yet."""
+        """With local steps, the step under way within the round. Commits show it only when the round ends."""
         self._ended_at: float | None = None
         """When the first participant reported the end of the run."""
         self._no_quorum_since: float | None = None
         self._failure: RunFailedError | None = None
-        """What the first participant has said that reports the run as failed."""
+        """The first failure that a participant has reported. `_poll` raises it after reading the other answers."""
 
     def wait_for_end(self, interval_s: float = POLL_INTERVAL_S) -> str:
         """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError, StopRequestedError."""
@@ -285,7 +292,7 @@ class RunMonitor:
                 participant.pending = actor.await_news.remote(*newest) if awaits_news else actor.poll.remote(*newest)
                 participant.owes_since = participant.owes_since or now
         asked = [participant for participant in self._polled if participant.pending is not None]
-        # One that has missed a round may be on a dead node, and must not delay the news of the others.
+        # Wait only for polls sent just now. A participant that is late already may be on a dead node.
         awaited = [polled.pending for polled in asked if awaits_news or polled.owes_since == now]
         ray.wait(awaited, num_returns=len(awaited), timeout=SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S)
         ready, _ = ray.wait([polled.pending for polled in asked], num_returns=len(asked), timeout=0)

@@ -76,6 +76,8 @@ def set_settings(
             steering = config.steering.after(status.changes)
             status = connection.status()
             decided = owners_changes(status)[order.number :]
+            # There are three outcomes: the run has ended without a decision, the requested values were decided, or
+            # another order has won this number. In the last case, send the order again.
             if not decided:
                 _kept(notify, partial(journal.withdraw, status))
                 break

@@ -63,6 +63,10 @@ def show_status(
 ) -> int:
     """Print the status of a run, once or every second until the run ends; return the exit code.
 
+    First print what this machine knows without asking the run: waiting `tessera join` commands, a contributor's credit,
+    and queued batch jobs. If the run then cannot be reached, a stored status, a queued job or a waiting command stands
+    in for its status.
+
     Args:
         run_id: empty for the newest run.
         address: of the run's Ray cluster; empty to look it up by the run id.

@@ -59,6 +59,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         actors = connection.actors()
         is_waiting = not actors and bool(connection.driver_waits())
         connection.stop_driver()
+        # A driver that waits for nodes has no participants, and ends as soon as it reads the request.
         if is_waiting:
             wait_while(lambda: bool(connection.driver_waits()))
             console.print(f"Run {run_id} has stopped. It was waiting for nodes")
@@ -74,6 +75,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
         console.print(f"Stopping run {run_id} ({len(actors)} participant{'s' * (len(actors) > 1)} here)")
+        # Take the config of a participant whose site may stop the run. It is None if no such participant answers.
         config = next((candidate for candidate in map(from_yaml, texts) if candidate.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)

@@ -151,14 +151,18 @@ def launch(
     is_supervised: bool = False,
     avoid: Collection[str] = (),
 ) -> Genesis | None:
-    """Start the participants of this site; return what it knows of the beginning of the run, see `genesis_of`.
+    """Start the participants of this site; return the signed record of the run's founders, if known.
+
+    All participants complete each phase before the next begins: reserve nodes, create the actors, `open` (each returns
+    its public key), check the memory, `listen` (with its certificate; returns its address), and `start` (with the
+    others' addresses). A site with tickets issues no certificates, and takes the addresses from its tickets.
 
     Args:
         config: of the run.
         report: for participants that lose their driver.
         show_phase: displays what is being done.
         started: each participant is appended once its actor exists, so that the caller can end it after an error.
-        tell: takes what this site has to know about its share of the model.
+        tell: called with warnings about the share of the model that this site has held; see `site_shares.py`.
         is_supervised: see `ParticipantSpec.is_supervised`.
         avoid: the ids of nodes that get no participant.
 
@@ -172,7 +176,8 @@ def launch(
     earlier_holdings = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=earlier_holdings) for spec in specs]
     needs = [spec.needs for spec in specs]
-    # Index in `specs` -> stage, for the participants that should get different nodes.
+    # Index in `specs` -> stage, for participants that should not share a node with others of their stage. These are an
+    # open run's founders that keep a stage's state. In a supervised run, `stages` spreads all participants so.
     apart = {place: spec.stage.index for place, spec in enumerate(specs) if role_of(spec).is_spread_over_nodes}
     timeout_s = config.ray.placement_timeout_s
     stages = [spec.stage.index for spec in specs] if is_supervised else ()

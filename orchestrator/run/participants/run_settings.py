@@ -35,7 +35,7 @@ LOCAL = (
 )
 """The settings of the section `data` that a ticket's settings never include."""
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
-"""Values that are no place on a machine."""
+"""The values of a source or a tokenizer that name something built in, and so are no paths."""
 BLOCK_OPTIONS = "model.block_options"
 MAPPINGS = (
     BLOCK_OPTIONS,
@@ -69,7 +69,7 @@ def shared_settings_of(config: RunConfig) -> dict[str, Any]:
 
 
 def shared_meaning(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return all shared settings of a ticket or a notice, so that none is left to this release's defaults."""
+    """Return a ticket's settings with the omitted ones filled in, so that none depends on this release's defaults."""
     return completed(settings, lambda key: key not in (*SOURCE, ADAPTER) and may_share(key, omitted()[key]))
 
 
@@ -92,7 +92,7 @@ def _shared(values: dict[str, Any]) -> dict[str, Any]:
 
 def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
-    if key in MAPPINGS or "." not in key:  # a text would be read as a file, and a section may hide anything
+    if key in MAPPINGS or "." not in key:  # a string here would name a file, and a whole section may hide a path
         return key in MAPPINGS and isinstance(value, dict)
     if key == "mesh.idle_limit_s":  # each lab may choose another
         return True
@@ -119,6 +119,9 @@ def may_share(key: str, value: Any) -> bool:
 
 def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokenizer_hash: str) -> dict[str, Any]:
     """Return a ticket's settings with the place where this machine gets the pretrained model and the data.
+
+    The user may name a local `copy` of the pretrained model, which the ticket's hash identifies. The ticket's own
+    source of the model is then dropped, and the tokenizer is read from the copy unless the run has a separate one.
 
     Args:
         settings: of the ticket.

@@ -1,8 +1,9 @@
 """Tracks how much of the model each site has seen, across resumes, so that the limit on its share still holds.
 
 `layout.max_model_share` limits the layers that one participant may ever hold. The participants of one site can count
-together, as a *group*. A `Holding` lists the layers that one key or group has held. At a launch, `held_before` reads
-the earlier runs' holdings from the store, and `site_note` warns a site that exceeds its share.
+together, as a *group*. A `Holding` lists the layers that one *key* (a participant's peer id) or group has held. At a
+launch, `held_before` reads the earlier runs' holdings from the store, and `site_note` warns a site that exceeds its
+share.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from sharding.plan.layer_shares import LayerShares
 CLUSTER = "site-cluster"
 """The group of all participants that one driver starts without an invitation."""
 MAX_REMEMBERED = 1500
-"""Keys and groups of earlier runs that decisions carry. They take a fifth of a message."""
+"""The most holdings of earlier runs that are kept. Decisions carry them, and this many take a fifth of a message."""
 
 
 def cluster_group(config: RunConfig) -> str:
@@ -43,6 +44,8 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
         return ()
     try:
         store = Store.open(settings.resume)
+        # Holdings come from three places: *marks* (files in the store whose names record a holding), the layers that
+        # the kind of run has promised to members, and the checkpoint's manifest.
         holdings = from_marks(stored_marks(store))
         promised = kind_of_run(config).promised_layers(config, store)
         holdings += from_marks(marks_of(promised))  # any member may have written their keys, which become file names

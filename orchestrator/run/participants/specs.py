@@ -35,7 +35,8 @@ def launch_names(config: RunConfig, count: int) -> list[str]:
 def initial_participants(config: RunConfig) -> list[tuple[str, int, int]]:
     """Return (name, stage, replica) of the participants that a run begins with, unless it uses invitations.
 
-    Holders come last, and their numbers follow those of their stage's replicas.
+    *Holders* are the founders of an open run that keep a stage's state on CPUs. They come last, and their numbers
+    follow those of their stage's replicas.
     """
     layout = config.layout
     names = launch_names(config, layout.founders)
@@ -134,7 +135,7 @@ def participant_spec(
     emulate = role.settings(config.emulate, name, part.index, replica)
     mesh = replace(config.mesh, direct_links=has_direct_links(config))  # a participant sees only its own overrides
     if config.site.contacts and address is not None and name in config.site.names[1:]:
-        # Such a site has one port, and only its first participant speaks for it.
+        # A site that finds the others through `mesh.contacts` has one port, so only one participant is advertised.
         address = ListenAddress(address.host, advertised_host=NOWHERE)
         mesh = replace(mesh, has_ticket=True)
     sections = ParticipantSections.taken_from(config, local=local, emulate=emulate, mesh=mesh)

@@ -81,6 +81,10 @@ def load_for(
     """Return the config of a command, given the sources of `load`. Raises ConfigError.
 
     `offline` reads no bucket. `follows` is the output folder of a run that the reference repeats.
+
+    Later sources win: the command's defaults, the values of the `follows` run, the checkpoint's settings, and
+    `written`. A command without `checkpoint.resume` is loaded a second time if it continues a training that an earlier
+    release began with other defaults (`former_defaults`).
     """
     written = written_settings(path, arguments, layers)
 
@@ -157,7 +161,12 @@ def _followed(folder: str, written: Given) -> Given:
 
 
 def _continued(stored: Given, written: Given, url: str) -> Given:
-    """Return the stored settings that a resume from this store takes over. Raises ConfigError if it lacks a file."""
+    """Return the stored settings that a resume from this store takes over. Raises ConfigError if it lacks a file.
+
+    It starts from the inheritable settings, drops those that are unusable, outdated or overridden, and adds the facts
+    that go with the rest. A checkpoint hides the paths of its machine, so a setting that is still *hidden* at the end
+    names a file that was not found here.
+    """
     # The run may have had fewer stages for lack of nodes.
     stored = stored | {f"layout.{name}": value for name, value in stored["checkpoint.full_layout"].items()}
     kept = {key: value for key, value in as_written(stored).items() if key.startswith(INHERITED)}
@@ -202,8 +211,8 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
         inherited["data.lengthens_rows"] = True
     if "data.field" in inherited:  # it is inherited, which is not the same as named
         inherited["data.has_named_field"] = stored["data.has_named_field"]
-    # Use the checkpoint's copy of the tokenizer if its path is not known here (*hidden*), or if `bpe` would learn
-    # another vocabulary from other data.
+    # Use the checkpoint's copy of the tokenizer if its path is hidden, or if `bpe` would learn another vocabulary from
+    # other data.
     tokenizer = inherited.get("data.tokenizer")
     if has_hidden(tokenizer) or (tokenizer == "bpe" and changed.intersection(SOURCES)):
         with contextlib.suppress(ValueError):

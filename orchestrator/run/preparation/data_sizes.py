@@ -4,7 +4,8 @@
 takes them from its ticket, and a resumed run keeps its checkpoint's length if the tokens are the same.
 
 A *lesson* is a run with `train.objective=teach`, and *pairs* are the chosen and rejected answers of preference tuning.
-`on_build` is called before a source is tokenised, which may take long.
+A corpus has an `index` if it consists of conversations, and none if it is plain text. `on_build` is called before a
+source is tokenised, which may take long.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ def with_num_ids(config: RunConfig) -> DataConfig:
 
 
 def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
-    """Decide the objective, the packing, the length, the steps and the warm-up."""
+    """Decide the objective, the packing, the length, the steps and the warm-up.
+
+    The order is required: the objective and the packing shape the rows, the rows' length decides the number of samples,
+    and that decides the steps. Only a site that starts the run and has the data measures them.
+    """
     config = _with_sizes_of_ticket(config)
     config = _as_begun(config, on_build)
     config = with_possible_objective(config, on_build)
@@ -98,7 +103,7 @@ def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
 
 
 def _with_whole_conversations(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
-    """Return the config with rows that hold its conversations, if nobody has chosen their length."""
+    """Raise `seq_len` to fit the conversations if `data.lengthens_rows` says that nobody has chosen it."""
     if not config.data.lengthens_rows:
         return config
     config = replace(config, data=replace(config.data, lengthens_rows=False))
@@ -191,7 +196,11 @@ def _resumed_length(config: RunConfig) -> int:
 
 
 def _counted(train: TrainConfig, description: DataDescription, begun: Progress) -> TrainConfig:
-    """Return the settings with the numbers of steps and pairs for these data. `begun` is where the run resumes."""
+    """Return the settings with the numbers of steps and pairs for these data. `begun` is where the run resumes.
+
+    `train.epochs` decides the steps if it is set, and otherwise `auto` does. A lesson brings its own number of steps. A
+    preference pair takes two samples, hence the factors of 2.
+    """
     if description.lesson is not None:
         steps = train.epochs * description.lesson.steps or max(description.lesson.least_steps, description.lesson.steps)
         return replace(

@@ -3,6 +3,10 @@
 `resolve_data` calls `data_lines` and `overlap_lines` once the corpus is open. They give its size, the passes over it,
 what was read and left out, and warnings with a remedy. Throughout, `found` is the description of the opened data,
 `asked` the section `train` before the data have decided its sizes, and `begun` the progress of a resumed run.
+
+A source is plain text, which is cut into samples; separate rows or conversations (`found.conversations`), which may be
+preference pairs (`has_pairs`); or token ids that another program has made (`has_given_ids`). A mix has one description
+for each source in `found.parts`. A *lesson* (`train.objective=teach`) formats its own lines.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ put the beginning of a text before each document.
 
 So `separator.py` has a few stretches of the ids read (*samples*), in which the special tokens (*marks*) are counted.
 The *divider* is the mark that an index shows at the ends of documents, or else the one that the counts suggest.
+
+An *index* is a list of the documents' ends, which some formats store beside the ids. Without one, in `<bos> text <bos>
+text` the divider is `<bos>`, and in `<bos> text <eos> <bos> text <eos>` it is the expected `<eos>`.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 _FILES = 512
 _PLACES = 64
-"""Samples are taken from this many files at most, and from this many places if there are fewer files."""
+"""Samples come from at most `_FILES` files. With few files, they are spread over about `_PLACES` places in all."""
 _SAMPLE_TOKENS = 1 << 14
 _MORE_OFTEN = 4
 """Another special token divides the documents if it occurs this many times as often as the expected one."""

@@ -36,8 +36,8 @@ def with_needed_ids(config: RunConfig, invited: str, on_build: Callable[[], None
     """
     data = config.data
     train = config.train
-    is_open = data.field == DataConfig.field and not (data.has_named_field or data.fingerprint or data.kept_tokens)
-    if not (is_open and config.site.trains and data.is_here):
+    is_undecided = data.field == DataConfig.field and not (data.has_named_field or data.fingerprint or data.kept_tokens)
+    if not (is_undecided and config.site.trains and data.is_here):
         return config
     if train.has_pairs or train.teaches:
         return config
@@ -46,8 +46,8 @@ def with_needed_ids(config: RunConfig, invited: str, on_build: Callable[[], None
     source = next((part.source for part in sources if _needs_ids(part, columns)), None)
     if source is None:
         return config
-    begun = filter(None, (invited, earlier_data(config)[0], *begun_on_texts(config)))
-    if any(has_documents_of(config, fingerprint, on_build) for fingerprint in begun):
+    earlier_fingerprints = filter(None, (invited, earlier_data(config)[0], *begun_on_texts(config)))
+    if any(has_documents_of(config, fingerprint, on_build) for fingerprint in earlier_fingerprints):
         return config
     if data.tokenizer == "bpe" or (data.tokenizer == "bytes" and not with_num_ids(config).num_ids):
         raise DataError(

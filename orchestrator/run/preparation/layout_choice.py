@@ -8,6 +8,10 @@ What the user has set stays, and the batch never changes.
 `unset_choices.py` calls `with_layout` before the launch. A *split* (`Degrees`) says how one participant divides its
 stage among its GPUs, and `Degrees.cards` is their number. The *plain* layout adds only data parallelism to the split
 that the user has written. A *lack* is a phrase that says which memory is too small, and is empty if a layout fits.
+
+For example, with one node of 8 GPUs, microbatches of 4 rows and a model that fits one GPU, the plain layout is one
+stage with 2 replicas of 4 ranks. The search is nested: `whole_layout` tries numbers of stages, `_fastest` compares the
+plain layout with `_other_splits`, and `_candidates` adds ranks, replicas and ZeRO stages to each split.
 """
 
 from __future__ import annotations
@@ -111,15 +115,15 @@ class _Search:
         best: _Choice | None = None
         fewest = 0
         why_not_fewer = ""
-        last = self._config
+        last_plain = self._config
         lack = ""
         for stages in range(1, self._config.model.num_layers + 1):
-            fewer_lack = lack
+            previous_lack = lack
             plain, lack = self._with_data_parallelism(stages)
-            last = plain or last
+            last_plain = plain or last_plain
             time_to_beat = best.step_s / WORTH_MORE_STAGES if best else math.inf
             if choice := self._fastest(stages, plain, lack, time_to_beat):
-                why_not_fewer = f"With {counted(stages - 1, 'stage')}, {fewer_lack}." if fewer_lack else ""
+                why_not_fewer = f"With {counted(stages - 1, 'stage')}, {previous_lack}." if previous_lack else ""
                 if best is not None:
                     fewer = counted(best.config.layout.stages, "stage")
                     why_not_fewer = f"With {fewer}, a step would take {best.step_s / choice.step_s:.1f} times as long."
@@ -128,7 +132,7 @@ class _Search:
             if (plain is not None and not lack) or (fewest and stages >= MOST_FURTHER_STAGES * fewest):
                 break
         if best is None:
-            return last, f"No layout seems to fit this cluster's {device}s."  # the launch says what would help
+            return last_plain, f"No layout seems to fit this cluster's {device}s."  # the launch says what would help
         sentences = [f"The model fits into {counted(best.config.layout.stages, 'stage')} on this cluster's {device}s."]
         sentences.append(why_not_fewer)
         if self._on_gpus:
@@ -234,7 +238,7 @@ class _Search:
             needed = stages * replicas
             if STAGES not in self._unset:  # wider participants must not take the GPUs of those that are to come
                 needed = stages * max(replicas, layout.max_replicas) + layout.spares
-            # Whoever asks for more replicas than there are GPUs gets shared ones, or waits for further nodes.
+            # The split that the user has written stays even without enough GPUs: it shares them, or waits for nodes.
             if replicas and (needed <= places or is_written):
                 shapes.append((degrees, replicas))
         return sorted(shapes, key=lambda shape: (shape[0].cards * shape[1], shape[0].cards), reverse=True)

@@ -46,6 +46,7 @@ def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
             f"model.trained_tokens has the id {max(model.trained_tokens)}, but the last one is {model.vocab_size - 1}."
         )
     if model.lora_rank and source is not None and tokenizer.vocab_size <= model.vocab_size:
+        # `counted` tokens occur where the loss counts, and `uncounted` ones where it does not, as in prompts.
         counted, uncounted = occurring(source.corpora, names.keys())
         untrained = _untrained(model, counted, names)
         appended = [token for token in counted | uncounted if token >= stored]

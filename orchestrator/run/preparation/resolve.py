@@ -141,7 +141,7 @@ def check_has_corpus(config: RunConfig, *, is_invited: bool) -> None:
 def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
     """Return what a club's host should know of the settings that all members will share, before the stages are cut.
 
-    `asked` is her own config, and `config` that of the version, with its data.
+    `asked` is the host's own config, and `config` that of the model version to be trained, with its data.
     """
     layout = config.layout
     if layout.stages == 1:  # the planner chooses, and a club has at least two
@@ -184,6 +184,11 @@ def resolve_data(
     """Read the corpus and return the config with its fingerprint and vocabulary size.
 
     Raises ValueError, also when the corpus is not that of the invitation, or of `data.fingerprint`.
+
+    Three kinds of site return before the corpus is opened: one whose *live source* makes rows while the run trains, one
+    that only serves, and one with `data.source=none`, which takes the facts from its invitation. For the others, a
+    training that *has begun* (it is resumed, or was founded elsewhere) must keep its tokens and samples, so its
+    fingerprint guides how the data are read, and some faults that would refuse a new training are only warnings.
     """
 
     def say(line: str) -> None:
@@ -205,6 +210,7 @@ def resolve_data(
     config = with_former_data(config, lambda begun: has_its_fingerprint(begun, on_build))
     config = with_left_out(config, config.data.fingerprint or (invited.fingerprint if invited else ""), on_build)
     config = with_earlier_split(config, on_build)
+    # An earlier release may have read or hashed the checkpoint's data in another way. Its fingerprint selects that way.
     if config.checkpoint.resume and invited is None and not config.data.fingerprint:
         readable = dataclasses.replace(config, data=with_num_ids(config))
         earlier = earlier_ids_fingerprint(with_possible_objective(readable, on_build), on_build)

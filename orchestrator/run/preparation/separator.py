@@ -53,6 +53,7 @@ def with_found_separator(
     sampled = []
     for _, source in sources_of(tokens):
         corpus = source.corpus
+        # Conversations are separate rows, and need no divider.
         if corpus.index is not None:
             continue
         if corpus.record.has_given_ids or (model.mask_documents and expected != corpus.separator):
@@ -71,6 +72,7 @@ def with_found_separator(
     is_absent = model.mask_documents and any(not ends.counts[expected] for ends in sampled)
     # Only the first fault is reported.
     for fault in _faults(config, expected, dividers, sampled, tokenizer):
+        # A new training is refused, unless its user has named the separator and the masks find it in the data.
         if not has_begun and (is_absent or not is_named):
             raise ConfigError(f"{config.data.named}: {fault}.")
         return config, [*lines, f"Warning: {fault}."]

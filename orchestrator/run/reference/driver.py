@@ -67,6 +67,8 @@ def run_reference_command(
     news: list[RunEvent] = []
     config = resolve_config(config, console, news.append)
     steering = recorded_steering(routes, config) if routes else config.steering
+    # Without local steps routes do not matter, so `--routes` is then only good for the run's changed settings. If it
+    # has none either, `recorded_routes` raises an error that says so.
     has_routes = routes and (config.averaging.has_local_steps or not steering)
     rounds = recorded_routes(routes, config, steering) if has_routes else regular_routes(config)
     if config.averaging.flowing and config.averaging.has_local_steps and not routes:

@@ -7,6 +7,11 @@ applies that average to the round's start weights. The result depends on which r
 
 In a *flowing* round, consecutive steps overlap (`flowing.py`). Such a round is replayed pass by pass from its *trace*,
 the run's log of their order. A `Crossing` applies a boundary's codec, and a `Seat` is a replica's (stage, name).
+
+The two kinds of round take different paths through `ReplicatedModel`, for each step:
+
+    ordinary:  begin_step → logits, for each microbatch → update (→ _end_round, after the round's last step)
+    flowing:   begin_step → replay (→ _replay_passes → _end_flowing_round, all in the round's first step)
 """
 
 from __future__ import annotations
@@ -76,7 +81,11 @@ def run_local_steps(
 
 
 def _final_senders(trace: RoundTrace) -> set[Seat]:
-    """Return the replicas whose parts are in the last chunks of the averages, where the codecs' sums are."""
+    """Return the replicas that took part in the last attempt at each stage's average.
+
+    An average is sent in chunks, and a failure can drop a replica from the later ones. The last chunks carry the sums
+    from which the codecs learn, so only these replicas contribute to those.
+    """
     newest = {attempt.stage: attempt.names for attempt in trace.averages}
     return {(stage, name) for stage, names in newest.items() for name in names}
 
@@ -387,8 +396,8 @@ class ReplicatedModel:
 
         `take` gets the named sums of those microbatches.
         """
-        size = len(self._routes)
-        timings = trace.timing_table().T.reshape(-1, size, len(self._stages)).tolist()
+        microbatches = len(self._routes)
+        timings = trace.timing_table().T.reshape(-1, microbatches, len(self._stages)).tolist()
         seats = sorted({seat for routes in self._round.routes for route in routes for seat in enumerate(route)})
         senders = _final_senders(trace)
         fresh: Counter[Seat] = Counter()  # each replica's backward passes since its last inner step
@@ -401,7 +410,7 @@ class ReplicatedModel:
                 replica = self._stages[seat[0]].replica(seat[1])
                 limit = self._steering.at(step).optimizer.max_grad_norm
                 replica.inner_step(
-                    self._steering.learning_rate(step), limit, updates, size / fresh[seat], len(self._stages)
+                    self._steering.learning_rate(step), limit, updates, microbatches / fresh[seat], len(self._stages)
                 )
                 counted[seat] += fresh.pop(seat)
 
@@ -417,7 +426,7 @@ class ReplicatedModel:
                     collects = [learns and seat in senders for seat in enumerate(routes[index])]
                     flights[index] = _Flight(PassId(step, index), sample, [sample.inputs], collects)
                 take_sums = take if pass_.seat in senders else lambda sums: None
-                with collecting(flights[index].sample, size, take_sums) if pass_.is_backward else nullcontext():
+                with collecting(flights[index].sample, microbatches, take_sums) if pass_.is_backward else nullcontext():
                     self._replay_pass(pass_, flights[index])
                 if pass_.is_backward:
                     fresh[pass_.seat] += 1

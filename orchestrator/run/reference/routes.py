@@ -27,7 +27,7 @@ from orchestrator.telemetry.records.run_records import LEDGER, records_class
 from sharding.plan.steering import Steering
 
 Route = tuple[str, ...]
-"""The replica of each stage that counts a microbatch."""
+"""The replica of each stage that counts a microbatch: `("calm-fox", "jade-owl")` for two stages."""
 
 
 @dataclass(frozen=True)
@@ -199,7 +199,11 @@ def _decided_round(decision: Decision, stages: int, steering: Steering) -> Round
 
 
 def _routed(line: Mapping[str, Any], stage_count: int, size: int) -> tuple[int, list[Route]]:
-    """Return the first step of a journal line's round, and the route of each of its microbatches."""
+    """Return the first step of a journal line's round, and the route of each of its microbatches.
+
+    A line has `"round": [8, ...]`, `"stages": {"calm-fox": 0, ...}` and `"counted": {"calm-fox": [0, 2], ...}`: in a
+    round that began with step 8, calm-fox has computed microbatches 0 and 2 of stage 0.
+    """
     stages = range(stage_count)
     microbatches = range(size)
     counted_by = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}

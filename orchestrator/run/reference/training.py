@@ -7,6 +7,9 @@ norm and update from torch.
 `ReplicatedModel` for local steps. Not every step trains. Some *calibrate* a codec, some *score* preference pairs with
 the reference model, and a *closing* step after the last one only validates. *Steering* is the config with the settings
 that a run has changed while it trained. *Named sums* are a pass's auxiliary losses and statistics.
+
+In a *distilled* microbatch, which a lesson (`train.objective=teach`) uses, each row comes twice: the loss keeps the
+tuned model's output on the odd rows close to the base model's on the even rows.
 """
 
 from __future__ import annotations
@@ -379,6 +382,9 @@ def train_steps(
 
     steered: the changes of a run that this one follows.
     device: where the learner computes.
+
+    Each step takes over the changed settings, validates if that is due, trains, reports, and checks for an early end. A
+    learner that replays a flowing round (`Replaying`) computes the training part by itself.
     """
     steering = steered.steering if steered else Steering(StepSettings(optimizer, train, EXACT), steps)
     samples = StepSamples(tokens, train, steps)
@@ -414,9 +420,9 @@ def train_steps(
         for index in range(count):
             sample = sample_of(step, index, purpose)
             coding = steps.coding(step, -1 if trains else index)
-            trained = index if trains and not steps.scores(step) else None
-            with nullcontext() if trained is None else collecting(sample, count, round_sums.append):
-                loss = sample.loss(learner.logits(sample.inputs, sample.labels, coding, trained))
+            training_index = index if trains and not steps.scores(step) else None
+            with nullcontext() if training_index is None else collecting(sample, count, round_sums.append):
+                loss = sample.loss(learner.logits(sample.inputs, sample.labels, coding, training_index))
             yield loss
 
     for step in range(first, last + 1):
@@ -428,22 +434,23 @@ def train_steps(
             samples = StepSamples(steered.opener.steered(tokens, until_now), train, steps)
 
         # Validate.
-        validated = train.validation_microbatches
-        begun = learner.begin_step(step)
-        if begun:
-            this_round = begun
+        validation_size = train.validation_microbatches
+        # This is the one step itself, or with local steps a whole round at its first step and empty at its later ones.
+        beginning_round = learner.begin_step(step)
+        if beginning_round:
+            this_round = beginning_round
             round_sums.clear()
-        validates = any(steps.validates(number, train.validate_every, closing=closing) for number in begun)
-        held_out_count = validated if validates else 0
+        validates = any(steps.validates(number, train.validate_every, closing=closing) for number in beginning_round)
+        held_out_count = validation_size if validates else 0
         if steps.checks(step):  # the held-out microbatches pass through the codec, and then again without it
             held_out_count = 2 * steps.compared
         with torch.no_grad(), evaluating(learner) if held_out_count else nullcontext():
             held_out = [value.item() for value in losses(step, Purpose.VALIDATE, held_out_count)]
-        coded = sum(held_out[:validated]) / validated
-        dense = sum(held_out[validated:]) / validated
-        check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
-        set_losses = train.set_losses(held_out[:validated])
-        averaged = train.without_leak(held_out[:validated])
+        coded_loss = sum(held_out[:validation_size]) / validation_size
+        dense_loss = sum(held_out[validation_size:]) / validation_size
+        check = codec_checked(step, coded_loss, dense_loss, steps.advice) if steps.checks(step) else None
+        set_losses = train.set_losses(held_out[:validation_size])
+        averaged = train.without_leak(held_out[:validation_size])
         validation_loss = sum(averaged) / max(1, len(averaged))
 
         # Train.
@@ -492,11 +499,11 @@ def train_steps(
 
         # End early, after the steps that have begun, if the goal is reached or the validation loss has stopped falling.
         if steps.updates_before(step) > optimizer.schedule_start and train.is_learned(set_losses):
-            last = min(last, begun.stop)
+            last = min(last, beginning_round.stop)
         if validates and train.patience:
             best = min(best, (validation_loss, step))
             if step - best[1] >= train.patience * train.validate_every:
-                last = begun.stop
+                last = beginning_round.stop
 
 
 @contextmanager
