@@ -1,12 +1,17 @@
-"""Gradient accumulation over the microbatches of a step, and the order in which participants exchange gradients.
+"""Sums the gradients of a step's microbatches, and returns the sum in the order in which participants exchange it.
 
-That order is one flat fp32 vector of all parameters of the stage, in the order of the module, of which each local rank
-has a part. It does not depend on the layout, so that dissimilar participants can average.
+That order is one flat fp32 vector of all whole parameters of the stage, in the order of the module. It does not depend
+on the layout, so that dissimilar participants can average. Each local rank exports one contiguous *part* of it.
 
-During the step, a rank accumulates the parameters as it holds them: whole, or as slices, which `SliceSums` completes
-once in a step. Ranks that hold the same slices add their gradients. One with room for it sums all of its own first,
-and `export` adds these sums with one reduce-scatter. Otherwise it has only its part of the sum, and `GradientBuckets`
-brings it the gradients of every microbatch. `sharding.plan.gradient_sums` chooses.
+During the step, a rank sums the gradients of what it holds: whole parameters, or *slices* of them under tensor or
+expert parallelism. Ranks that hold the same slices are *copies*, and have to add their gradients.
+`sharding.plan.gradient_sums` chooses between two ways:
+
+- With enough memory, the sum is *whole*: each copy sums all its own gradients, and `total` adds the copies' sums with
+  one reduce-scatter.
+- Otherwise a copy stores only its part of the sum, and `GradientBuckets` brings it every microbatch's gradients.
+
+After that, `SliceSums` completes the gradients of slices, once in a step.
 """
 
 from __future__ import annotations
@@ -34,6 +39,14 @@ LEAST_MEMORY = GradientSums()
 
 class Accumulator:
     """This rank's part of the sum of the counted microbatches' gradients.
+
+    `_held` divides this rank's slices among its copies, `_exported` divides the whole parameters among all ranks, and
+    `_kept_parts` finds a parameter in the buffer `_kept`. On the second of three copies, that buffer is:
+
+        whole sum:  | copy 0's part | copy 1's part (`_sum`) | copy 2's part | padding |
+        buckets:                    | copy 1's part (`_sum`) |
+
+    The buffer is zeroed lazily: `_cleared` and `_sent` name the parameters whose stored values are stale.
 
     Args:
         slices: what this rank holds of every parameter, in the order of the flat vector.
@@ -72,7 +85,7 @@ class Accumulator:
         self._cleared = set(slices)
         """Parameters whose sum is zero, although that is not written yet: their first gradient overwrites it."""
         self._sent: set[str] = set()
-        """Parameters of a whole sum whose elements outside this rank's part count as zero, as others have them now."""
+        """Parameters whose elements outside `_sum` count as zero, since a reduce-scatter gave them to other copies."""
         self._has_unsent = False
         self._slice_sums: SliceSums | None = None
 

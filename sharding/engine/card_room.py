@@ -71,7 +71,8 @@ def _rooms(
         gpu = accelerator(device)
         free, total = gpu.memory()
         _, reserved = gpu.own_memory()
-        usable = min(free + reserved + needed.gpu.imports, share * total)  # the estimate has CUDA's and NCCL's memory
+        # `imports` is CUDA's and NCCL's memory. It is not free any more, but `needed.gpu.total` counts it, too.
+        usable = min(free + reserved + needed.gpu.imports, share * total)
         room = usable - UNUSED_SHARE * share * total - needed.gpu.total
         planned_room = room_on_card(share * total, needed.gpu.total)
     else:

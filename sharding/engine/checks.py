@@ -59,6 +59,13 @@ class _UsualDirection:
 class StageChecks:
     """The checks of one engine.
 
+    The shard uses it in three independent ways:
+
+    - If the run checks work, the shard sets `measures`, and reads `received_size` and `received_turn` after each pass.
+    - For a spot check, it calls `recompute`. With local steps, replicas have different weights, so a check may ask for
+      those of the last commit; `using_weights` puts them in place.
+    - An injected lie sets `distort`, or computes with stale weights from `copy_weights`.
+
     Args:
         passes: the engine's passes, which this object watches from now on.
         steps: says how each step is encoded.
@@ -84,9 +91,10 @@ class StageChecks:
         self._trained = trained
         self._named = named
         self._common = common
-        # Whether passes measure the root mean square of the activation or gradient that they get, and the last one.
         self.measures = False
+        """Whether passes measure the activation or gradient that they receive."""
         self.received_size = -1.0
+        """The root mean square of the last received tensor; -1 if not measured."""
         self.received_turn = -1.0
         """1 minus the cosine between the last tensor's mean over its tokens and the usual one; -1 if not measured."""
         self._directions = {False: _UsualDirection(), True: _UsualDirection()}
@@ -134,6 +142,7 @@ class StageChecks:
         coding = self._steps.coding(step)
         before = self._codecs.before.using(coding)
         after = self._codecs.after.using(coding)
+        # In preference tuning, a step that scores has only forward passes; see `stage_pairs.py`.
         scores = self._steps.scores(step)
         stage_input = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
         if perturb is not None and stage_input.x.requires_grad:
@@ -176,7 +185,7 @@ class StageChecks:
     @contextmanager
     def using_weights(self, weights: Mapping[str, Tensor] | None = None) -> Iterator[None]:
         """Compute with `weights` inside this context, by default with those of the last commit. A collective call."""
-        if weights is None and not self._work.stepped:
+        if weights is None and not self._work.stepped:  # no inner step has changed the weights since the last commit
             yield
             return
         named = self._named

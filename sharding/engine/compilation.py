@@ -81,6 +81,10 @@ def load_compiler() -> None:
 class Compilation:
     """The choice between the eager and the compiled kernels of one shard.
 
+    `compile_beside` serves `local.compile=auto`, and `compile_now` serves `true`, where the shard waits. Both make a
+    generator, of which each `advance` runs one short piece: first `_fill_cache`, which only `auto` has, and then
+    `_trials`. The outcome is one line for the user, which the shard fetches with `take_notice`.
+
     Args:
         shapes: of the shard's kernels.
         use: called with the chosen kernels.

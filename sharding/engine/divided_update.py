@@ -41,6 +41,16 @@ class _Routes(NamedTuple):
 class DividedUpdate:
     """Does the work between `WeightUpdate.begin` and `end`. All ranks must make the same calls.
 
+    `step` routes the gradient in one of these ways:
+
+        AdamW, SGD         gradient → ranks with the master weights, which update them
+        Muon's matrices    gradient → owner, which computes the update → ranks with the master weights
+        custom optimizer   gradient and weights → owner, which takes the step → ranks with the master weights
+
+    *Copies* are the ranks that hold the same slices. If ZeRO does not divide the master weights among the copies,
+    broadcasts to all ranks replace the last arrow. AdamW's gradients are also broadcast while second moments are
+    unknown, because their estimate needs a whole gradient (`NamedState.complete_moments`).
+
     Args:
         shapes: the full shapes of the trained parameters.
         parts: how the ranks divide the flat gradient.

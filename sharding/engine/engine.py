@@ -6,9 +6,17 @@ pipeline has several microbatches in flight; gradients would be wrong, in part w
 1. Forward passes call the stage's module, and `torch.autograd.grad` gives the gradients to an `Accumulator`.
 2. At a commit, `StageUpdates` applies the average to the master weights and the optimizer's state.
 
-With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
-Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
-`StagePairs` has what preference tuning adds.
+The methods also have branches for these situations:
+
+- With local steps, `inner_step` updates the weights with the replica's own gradient, and a commit is `apply_round`.
+  `_common` then has the *start weights*, with which all replicas began the round. Hashes and saved states use those.
+- A step that *calibrates* collects statistics for a pretrained model's codec instead of a gradient (`CalibrationStep`).
+- In preference tuning, a step that *scores* has only forward passes, for the reference model (`StagePairs`).
+  Both kinds of step *prepare* the training, and update no weight.
+- A codec that learns has sums of its own, which follow the parameters in the flat gradient (`StageCodecs`).
+- With `optimizer.ema`, or an optimizer with an `eval()` mode, validation and checkpoints use `evaluation` weights.
+
+`StageChecks` recomputes the microbatches of other replicas.
 
 The engine is built by `placement.py`, `stage_slice.py`, `stage_updates.py` and `construction.py`, in this order.
 
@@ -565,8 +573,12 @@ class StageEngine(Engine):
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return what takes the place of `export_gradient` in the round of `length` steps that `step` begins.
 
-        That is (start weights - own weights) times this replica's share of the round's microbatches. What is counted
-        but in no inner step yet gets one first. More work and another export may follow. A collective call.
+        That is (start weights - own weights) times this replica's share of the round's microbatches, followed by the
+        codecs' sums. Microbatches that are counted but in no inner step yet get one first. More work and another export
+        may follow. A collective call.
+
+        A replica that has counted nothing returns zeros. Otherwise the difference is computed in the accumulator's
+        memory if the GPU has the weights and may compute averages (`averaging_device`), and else on the host.
         """
         assert self._common is not None
         norm = self.inner_step(step + length - 1)
@@ -750,7 +762,8 @@ class StageEngine(Engine):
 class CheckpointState:
     """An engine's state with its inner moments, so that a run with one replica a stage resumes exactly.
 
-    Parts that several replicas write have the moments of each of them, which estimate the same.
+    With local steps, each replica has its own inner moments. If several replicas write parts of a checkpoint, it mixes
+    their moments, which all estimate the same quantities.
     """
 
     def __init__(self, engine: StageEngine) -> None:

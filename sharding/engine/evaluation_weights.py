@@ -31,8 +31,8 @@ class State(Protocol):
 class EvaluationWeights:
     """Presents the engine's state as checkpoints have it. All calls are collective.
 
-    In these, `model.<parameter>` has the evaluation weights, so that whatever reads a model gets them. The training
-    weights come right before, as a part of the optimizer's state, and a resume goes on from them exactly.
+    In a checkpoint, `model.<parameter>` has the evaluation weights, so that whatever reads a model gets them. Right
+    before that tensor comes its *twin*, `optimizer.training_weights.<parameter>`, from which a run resumes exactly.
 
     Args:
         state: the engine's state.

@@ -19,7 +19,13 @@ from sharding.parallel.local_ranks import LocalRanks
 
 @dataclass
 class _Bucket:
-    """A buffer of packed gradients, and the reductions that are under way for it."""
+    """A buffer of packed gradients, and the reductions that are under way for it.
+
+    Gradients are packed as they come, so a parameter may span buckets. Each run of values for one rank is one reduce:
+
+        values:  | c for rank 1 | b for rank 1 | b for rank 0 | a for rank 0 | not filled yet |
+        runs:    (1, 0)                        (0, this place)
+    """
 
     values: Tensor
     filled: int = 0

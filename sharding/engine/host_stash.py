@@ -1,7 +1,10 @@
 """Moves activations from the GPU to host memory while their microbatch waits for its backward pass.
 
-With checkpointing they always move, unless `CardRoom` has room for them: only the input of each block is copied, on a
-stream of its own. Without it, a block keeps about twenty times as much, so they move only when the GPU is nearly full.
+With activation checkpointing, a block keeps only its input. That input always moves, on a stream of its own, unless
+`CardRoom` has room for it. Without checkpointing, a block keeps about twenty times as much, so activations move only
+when the GPU is nearly full.
+
+The order of calls is `during_forward → put_aside → bring_back`, and then the backward pass fetches what it needs.
 
 torch rounds each pinned block up to a power of two, which the estimate counts for rows of the full length. It also
 keeps the smaller blocks of trimmed rows, which are not counted and can at most double that.

@@ -1,13 +1,16 @@
 """One shard's state as named tensors, independent of pipeline partition, ZeRO stage, dtype and number of ranks.
 
 Snapshots, checkpoints and joiners read and write the state through these names. A *kind* is one sort of state, such as
-the weights or a moment. A *dormant* shard only applies the averages of others, so it has no moments until `wake`.
+the weights or a moment. With AdamW, the parameter `norm.weight` has these tensors:
 
-`model.<parameter>` is the fp32 value (the master weight of a bf16 model), `optimizer.<kind>.<parameter>` the optimizer
-state of each element, such as `exp_avg`, and `optimizer.step.<parameter>` AdamW's step count, a scalar. The tensors
-of a parameter are adjacent, and parameters are in the order of the layers: a stage of another layout reads one range.
-A custom optimizer has one vector for each parameter instead (`sharding.optimizers.packed_state`).
-`optimizer.ema.<parameter>` is the moving average of the weights, if the run keeps one. It is divided as they are.
+    model.norm.weight                  the fp32 value (the master weight of a bf16 model)
+    optimizer.ema.norm.weight          its moving average, if the run keeps one; divided among ranks as the weights are
+    optimizer.exp_avg.norm.weight      a moment, with one value for each element
+    optimizer.exp_avg_sq.norm.weight   the second moment
+    optimizer.step.norm.weight         the step count, a scalar
+
+The tensors of a parameter are adjacent, and parameters are in the order of the layers: a stage of another layout reads
+one range.
 """
 
 from __future__ import annotations
@@ -123,6 +126,17 @@ def _counts_steps(kinds: Collection[str]) -> bool:
 
 class NamedState:
     """Reads and writes the state of one engine by name. With several ranks, all of them must make the same calls.
+
+    Usually the weights and moments are in DeepSpeed's optimizer, and each rank has a `Fragment` of them. The methods
+    also have branches for four other situations:
+
+    - With Muon, the momentum of a block's matrix is in `matrices`, whole on the one rank that owns it.
+    - A custom optimizer has no moments, but one packed vector for each parameter in `custom`
+      (`sharding.optimizers.packed_state`).
+    - A *dormant* shard only applies other replicas' averages, in a run with local steps. Until `wake`, it stores no
+      moments, and borrows the replicas' common weights.
+    - With local steps, replicas do not share their moments, so a joiner's second moments are marked `UNKNOWN`. The next
+      update estimates them from its gradient, in `complete_moments`.
 
     Args:
         parameters: the engine's parameters by name, in the order of the module.
@@ -240,7 +254,7 @@ class NamedState:
         return moved(self.gathered(name, kind), "cpu")
 
     def gathered(self, name: str, kind: str = MODEL) -> Tensor:
-        """Return a tensor that DeepSpeed keeps in full, on a device that has it or a part of it. A collective call."""
+        """Return in full one kind of state that DeepSpeed keeps, without moving it to the CPU. A collective call."""
         if not self._partitioned:
             return self._own(name, kind)
         whole = self._own(name, kind, self._parameters[name].device)
@@ -285,7 +299,7 @@ class NamedState:
         """Replace the state by `tensors`, in any order. Each is released before the next one is requested.
 
         Without `moments`, they have parameters and step counts only. Returns the step count, if the state has one.
-        They lack the tensors in `left_out`, which the caller writes through their `holdings`.
+        `tensors` lack those named in `left_out`, which the caller writes through their `holdings`.
 
         Raises ValueError when a tensor is missing, unknown, duplicate or of another shape, and when step counts
         differ. The state is then partly replaced.

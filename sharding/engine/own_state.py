@@ -67,6 +67,16 @@ class Agreement(Protocol):
 class OwnState:
     """This rank's part of the state. All ranks must make the same calls, in the thread that uses the engine.
 
+    Each tensor is in one of three situations, which its `Holding` tells apart:
+
+    - It is divided, and the ranks' pieces are their shares. Each rank copies or reads its own piece (`_load_pieces`).
+    - It is divided by columns, or ranks hold the same elements. It then `_travels` in windows (`_load_windows`).
+    - It is an `OwnedTensor`, such as a step count or a custom optimizer's state. Its owner saves it whole, or rank 0 if
+      all ranks have it (`_load_whole`).
+
+    A snapshot has the engine's tensors as they are. A checkpoint differs in two kinds of run: with `optimizer.ema`,
+    some tensors are `renamed`, and with an optimizer that has `train()` and `eval()` modes, each parameter has a twin.
+
     Args:
         named: has the weights and the inner optimizer's state.
         common: has the start weights and the outer state, with local steps.
@@ -104,7 +114,7 @@ class OwnState:
         self.ranks = ranks
         self._commit = -1
         self._copies: dict[str, _Slices] = {}
-        """What was copied of each tensor at that commit."""
+        """This rank's host copy of each tensor at `_commit`, which a snapshot and a checkpoint can share."""
 
     def broadcast(self, data: bytes) -> bytes:
         """Return the bytes of rank 0, which must be as many as this rank's."""
@@ -249,7 +259,7 @@ class OwnState:
     def _load_windows(
         self, read: _Read, tensors: Sequence[tuple[StateSlice, DividedTensor]], exchange: Agreement
     ) -> None:
-        """Load the other divided tensors: each rank reads its share of a window, and sends it to the holders."""
+        """Load the tensors that travel: each rank reads its share of a window, and passes the elements on."""
         steps = [
             (holding, window, slices_of(whole, window.shares[self._rank]))
             for whole, holding in tensors

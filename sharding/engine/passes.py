@@ -4,8 +4,9 @@
 validation, calibration and checks all use it. `StepWork` records which microbatches are in flight and which are
 counted. The *room* is the GPU memory that is free for their activations.
 
-Context parallel ranks get the same ids and labels. An activation has only a rank's tokens if `travels_by_token`. Else
-each of them decodes and encodes whole rows, and only its module computes a part of them.
+With context parallelism, each rank computes some tokens of every row (`context.share`), and all ranks get the same ids
+and labels. If the codecs encode each token by itself (`is_by_token`), a rank's messages have only its own tokens.
+Otherwise every rank decodes and encodes whole rows, which are cut before the module and gathered after it.
 
 Legend: B batch, T tokens, D channels at a boundary.
 """
@@ -148,7 +149,14 @@ Given = TypeVar("Given", StageInput, Microbatch)
 
 
 class StagePasses:
-    """Decodes what a stage receives, and calls its module. It counts nothing and keeps nothing."""
+    """Decodes what a stage receives, and calls its module. It counts nothing and keeps nothing.
+
+    The engine makes these calls for a training microbatch, and keeps the `Microbatch` in between:
+
+        forward:     receive → with_room → output → put_aside
+        backward:    bring_back → admit (the gradient) → with_room and output again, if no autograd graph was kept
+        last stage:  receive → with_room → loss
+    """
 
     def __init__(
         self,
@@ -169,7 +177,7 @@ class StagePasses:
         custom_loss: CustomLoss | None = None,
         context_ranks: RankGroup = ALONE,
     ) -> None:
-        """`new_sums` returns those of a training pass, given its step, its labels, and this rank's rows and tokens."""
+        """`new_sums` makes a training pass's `PassSums` from its step, its labels, and this rank's rows and tokens."""
         self._context_ranks = context_ranks
         self._new_sums = new_sums
         self._train = train
@@ -213,6 +221,7 @@ class StagePasses:
         if self._context_ranks.size > 1:
             tokens = x_in.shape[1] if labels_BT is None else labels_BT.shape[1]
             context = context.divided(TokenShare(self._context_ranks, tokens))
+        # A distilled microbatch compares the model with and without its adapters (`sharding.packed_rows`).
         sums = None
         if id is not None and id.trains and not context.is_distilled:
             sums = self._new_sums(id.step, labels_BT, len(x_in), context.share)
@@ -313,7 +322,7 @@ class StagePasses:
         labels = None if labels_BT is None else self._tokens(labels_BT)
         x = stage_input.x
         share = stage_input.context.share
-        if share is not None and x.shape[1] == share.total:
+        if share is not None and x.shape[1] == share.total:  # the input has whole rows
             x = share.scatter(x)
         forward: Callable[[], Tensor] = partial(self._module, x, None, labels, stage_input.context, objective)
         with nullcontext() if stage_input.sums is None else stage_input.sums.collecting():

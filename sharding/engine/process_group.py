@@ -1,5 +1,8 @@
 """The process group of a participant's local devices, and the import of DeepSpeed.
 
+A shard calls `import_deepspeed`, `join_group` and `check_bus` when it starts, and `connect_groups` once its weights
+have their memory.
+
 torch's compiler is kept out of processes that do not use it, because importing it takes 1.3 s of CPU time.
 torch's optimizers import it at their first call, only to tell it to leave them alone. A module of DeepSpeed compiles a
 function while it is imported, which is never called here. On a GPU, its engine registers passes for that compiler. If

@@ -2,6 +2,12 @@
 
 Gradients are summed and exported in this form. `RankParts` holds no values: it finds each parameter in the parts, adds
 to the parts, and gathers whole parameters from them. The parts' borders ignore those of the parameters.
+
+With parameters a, b and c of 5, 3 and 2 elements, and three ranks:
+
+    | rank 0: a0 a1 a2 a3 | rank 1: a4 b0 b1 b2 | rank 2: c0 c1 |
+
+Here `common("b", 1)` is `(slice(1, 4), slice(0, 3))`, and `padded_length` is 4.
 """
 
 from __future__ import annotations

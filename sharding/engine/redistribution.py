@@ -49,6 +49,11 @@ class _Bucket:
 class Redistribution:
     """Gives each rank its pieces of `targets`. Only elements that a rank lacks travel, with one all-to-all a bucket.
 
+    The constructor only plans. It intersects each rank's target with the sources to get `_Transfer`s, and packs those
+    into buckets. `run` can then be called for every step. It reuses one buffer, which on rank 1 of three is:
+
+        | to rank 0 | to rank 2 | from rank 0 | from rank 2 |
+
     Args:
         sources: what the ranks have, of at least the parameters of `targets`.
         targets: what they need.

@@ -27,6 +27,10 @@ embedding's gradients of all ranks. Smaller parameters are not worth so many pie
 class SliceSums:
     """Plans how the ranks' sums become one gradient. Making one is a collective call.
 
+    `complete` adds up the elements that several ranks hold, such as a key/value head that they share, and returns a
+    `SlicedGradient`. Only if its `flat` is called does `put_together` move all elements into the order of the flat
+    vector. *Copies* are the ranks that hold the same slices; `Accumulator` has already added their sums.
+
     Args:
         slices: what this rank holds of every parameter, in the order of the flat vector.
         held: how the copies of this rank divide the sum of these slices.

@@ -47,6 +47,14 @@ class Messages:
 class StageCodecs:
     """Codecs of one stage.
 
+    A codec can learn in two ways. In each, the engine passes every counted microbatch to the first method, and the
+    replicas' total to the second:
+
+        while training:     count → take          codec.before.8.forward, codec.after.15.backward, ...
+        in a calibration:   observe → calibrate   codec.before.8.calibration, codec.after.15.calibration
+
+    On the right are the names of the sums, for a stage with the layers 8 to 15.
+
     Args:
         codec: settings of the run.
         model: the run's model.

@@ -47,7 +47,13 @@ memory bandwidth."""
 
 
 class StageUpdates:
-    """Holds the optimizer of a rank's slice, and applies gradients to it. Making one is a collective call."""
+    """Holds the optimizer of a rank's slice, and applies gradients to it. Making one is a collective call.
+
+    The engine calls `load_master_weights` and `expect_parts` while it is built, and then `step` for each update. With
+    several ranks, `DividedUpdate` takes the step. A single rank steps a custom optimizer, or else updates one parameter
+    after the other. `updater` writes the master weights, `matrices` computes Muon's updates, and `named` lets snapshots
+    and checkpoints read and write the state.
+    """
 
     def __init__(self, spec: EngineSpec, placement: Placement, stage: StageSlice) -> None:
         self._spec = spec
@@ -78,7 +84,8 @@ class StageUpdates:
         threads = _update_threads(placement)
         self.updater = WeightUpdate(stage.parameters, groups, self.optimizer, stage.slices, ranks, threads, release)
         self.matrices = build_matrix_updates(stage.trained_shapes, spec.optimizer, ranks, placement.exact_device)
-        # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
+        # With local steps, the replicas' weights differ between averages anyway, so Muon need not have exact bits.
+        # A run that has to equal its single-process reference computes in fp32, and keeps the exact version.
         if spec.averaging.has_local_steps and placement.compute_type == "bf16" and placement.exact_device != "cpu":
             self.matrices.orthogonalized = orthogonalized_in_bf16
         self.custom = inner_updates(spec, stage.trained_shapes, ranks, placement.device)

@@ -1,8 +1,12 @@
 """Which elements of a tensor each local rank saves and loads: its *share*. The shares cover the tensor exactly once.
 
 A share is a range of the flattened tensor, so that it is one range of a file, too. Mostly that is the piece which the
-rank holds. If ranks hold the same elements, or columns, the tensor is cut into windows of whole rows. The ranks
-divide each window, and pass each other what they lack.
+rank holds. If ranks hold the same elements, or hold columns, the tensor is cut into *windows* of whole rows. The ranks
+divide each window by rows, and `OwnState` lets them exchange what they lack. For a large window and two tensor parallel
+ranks that each hold half of the columns, the rank of each element is:
+
+    held:  0 0 1 1      shares:  0 0 0 0
+           0 0 1 1               1 1 1 1
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ class Window:
 
 
 def are_shares(pieces: Sequence[Piece], shape: Sequence[int]) -> bool:
-    """Whether the pieces that the ranks hold of a tensor can be their shares."""
+    """Whether the held pieces can serve as the shares: they are ranges, and cover the tensor exactly once."""
     return not any(piece.columns for piece in pieces) and sum(map(len, pieces)) == math.prod(shape)
 
 

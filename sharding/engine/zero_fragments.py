@@ -3,6 +3,14 @@
 The layout depends on the ZeRO stage. Without ZeRO there is one tensor for each parameter. ZeRO 1 and 2 flatten each
 parameter group into one tensor, and each rank has a contiguous part of it. ZeRO 3 gives each rank a padded part of each
 parameter. Optimizer state has the same layout as the master weights.
+
+For one group with the parameters a and b of 3 and 5 elements, two ranks have these master tensors:
+
+                   rank 0               rank 1
+    ZeRO 1 and 2   | a0 a1 a2 b0 |      | b1 b2 b3 b4 |
+    ZeRO 3         | a0 a1 b0 b1 b2 |   | a2 pad b3 b4 pad |
+
+In the last one, the `Fragment` of b has `master_start=2`, `start=3` and `count=2`.
 """
 
 from __future__ import annotations
