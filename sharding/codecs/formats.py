@@ -225,6 +225,12 @@ class TransformFormat(Format):
     """A matrix of coefficients for each sequence: sizes of its rows, planes, weights of its columns, and a scale.
 
     A plane has one bit of each value of a row. Each row has a plane at least, and larger rows have more.
+
+    This is the format of `transform` for a model that is trained from scratch. The arrays of one sequence are:
+
+        | sizes [rows] | planes [count, columns / 8] | gains [T], if `has_gains` | weights [columns] | scale [1] |
+
+    The planes get all bytes that the other arrays leave of the budget, `bits`.
     """
 
     width: int
@@ -290,7 +296,12 @@ class TransformFormat(Format):
 
 @dataclass(frozen=True)
 class AllChannelsFormat(Format):
-    """`transform` for pretrained weights. Each token has rows of `ROW` coefficients, each row 0 to 7 planes."""
+    """`transform` for pretrained weights. Each token has rows of `ROW` coefficients, each row 0 to 7 planes.
+
+    The arrays of one sequence are below. The planes get all bytes that the others leave of the budget, `bits`.
+
+        | sizes [T, rows] | planes [count, ROW / 8] | scale [1] | bytes for each token and each channel, if any |
+    """
 
     width: int
     """Hidden size."""
@@ -410,6 +421,8 @@ class CustomFormat(Format):
     """The bytes of a custom codec's tensors: one array with those of each token, and one with all others.
 
     The first one has a byte a token at least, since receivers read the length of the rows from its shape.
+
+    For int8 codes [B, T, 64], fp32 scales [B, T, 1] and an fp32 mean [B, 64], they are uint8 [B, T, 68] and [B, 256].
     """
 
     width: int
@@ -457,6 +470,13 @@ def _quantized_format(codec: CodecConfig, model: ModelConfig, direction: Directi
 
 
 def _transform_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
+    """Return the format of `transform`, and divide its bits between the two directions. There are four cases:
+
+    - A pretrained model with `codec.bits` sends that many in both directions.
+    - A pretrained model with `codec.ratio` gives gradients a fixed share, and is calibrated at a high ratio.
+    - A new model with `codec.rotate` that sends all channels gives each direction half, with a row for each token.
+    - Any other new model gives gradients `BACKWARD_SHARE`, or up to half if they need it for one plane a token.
+    """
     forward = direction is Direction.FORWARD
     width = model.boundary_width
     if model.is_pretrained and codec.bits:

@@ -26,7 +26,8 @@ class GradientLayout:
     """The trained parameters in the order of the module, and then the sums from which the codecs learn."""
 
     tensors: tuple[Rows, ...] = ()
-    """Each is one row, but for embedding and head: their rows differ in size as their tokens do in frequency."""
+    """Each tensor counts as one row, `(1, size)`. Only embedding and head are `(vocabulary, width)`, because the
+    magnitude of their rows varies with the frequency of the tokens."""
     sums: int = 0
 
     @property

@@ -285,6 +285,9 @@ def _stated(encode: Encode, decode: Decode, full: Sequence[Tensor], x_BTD: Tenso
 
     Each tensor must either have values for each token, or the same shape for all lengths. Otherwise rows are padded to
     the full length.
+
+    If rows of 8, 24 and 512 tokens give [B, 8, 64], [B, 24, 64] and [B, 512, 64], the tensor is `per_token` with the
+    shape (64,). If they give [B, 4, 64], [B, 12, 64] and [B, 256, 64], the message is `padded_to` 512.
     """
     seq_len = x_BTD.shape[1]
     padded = tuple(StatedTensor(type_name(values), tuple(values.shape[1:]), per_token=False) for values in full)

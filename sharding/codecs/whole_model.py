@@ -75,6 +75,9 @@ class Crossing:
 class Crossings:
     """All boundaries inside a whole model.
 
+    Call `collect` before a step's microbatches, `expect` before each of them, and `finish_step` after the update. After
+    the last step that calibrates, call `finish_calibration`.
+
     Args:
         whole: the model.
         stages: where it would be divided.

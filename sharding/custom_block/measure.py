@@ -65,6 +65,10 @@ def measured(model: ModelConfig, seq_len: int, *, trains: bool = True) -> ModelC
     """Return the model with the hash, the costs and the description of its blocks. Raises PartError.
 
     trains: False for a trained model that is only loaded. It is spared the trials that only a training needs.
+
+    If the block's constructor takes the layer's index, every layer is measured, and otherwise only the first. Layers
+    with equal descriptions share one `BlockKind`. Each measurement is a forward pass without real values, for the
+    costs, followed by `BlockTrials` on small copies, for the behaviour.
     """
     part = find_part("block", model.block, model.block_hash or None)
     model = dataclasses.replace(model, block_hash=part.source_hash, block_sizes=[], block_layers="")

@@ -57,11 +57,14 @@ class PlainLayers:
     """Watches one forward pass of a block, to find which layers' parameters are used only inside those layers.
 
     It wraps methods of the block's layers for that, and does not restore them.
+
+    The constructor finds the candidates: unchanged layers that share no module or parameter. During the pass, the
+    caller gives `note` the operands of every torch operation. Afterwards, `found` returns the candidates that remain.
     """
 
     def __init__(self, block: nn.Module) -> None:
         modules = list(block.modules())
-        holders = Counter(
+        references = Counter(
             id(held) for owner in modules for held in (*owner._modules.values(), *owner._parameters.values())
         )
         self._candidates: dict[str, LayerType] = {}
@@ -74,7 +77,7 @@ class PlainLayers:
                 continue
             inner = [module for part in _inner_names(layer) if (module := getattr(layer, part)) is not None]
             parameters = [parameter for module in inner for parameter in module.parameters()]
-            if any(holders[id(held)] > 1 for held in (*inner, *parameters)):
+            if any(references[id(held)] > 1 for held in (*inner, *parameters)):
                 continue
             self._candidates[name] = _type_of(layer)
             self._owners |= dict.fromkeys(map(id, parameters), name)

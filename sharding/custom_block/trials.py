@@ -39,6 +39,9 @@ MOST_PARAMETERS = 1 << 28
 class BlockTrials:
     """The trials of one layer's block.
 
+    A large block is first tried as a narrow copy with few channels. If that copy raises an exception, the block is
+    tried at its real width, up to `MOST_PARAMETERS`. A block of which no copy runs is not refused.
+
     Args:
         model: the run's model.
         layer: the block's index.

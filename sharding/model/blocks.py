@@ -59,7 +59,16 @@ class HeadNorm(SlicedWeight, RMSNorm):
 
 
 class Attention(nn.Module):
-    """Causal attention in which N query heads share K key/value heads (Ainslie et al., arXiv 2305.13245)."""
+    """Causal attention in which N query heads share K key/value heads (Ainslie et al., arXiv 2305.13245).
+
+    In the simplest pass, each row is one text. `attend_with` and `_of_whole_rows` also handle these situations:
+
+    - In generation, a `cache` has the keys and values of earlier tokens, perhaps with a sliding window.
+    - *Packed* rows have several texts (`context.lengths`). All rows are then joined into one, which is split by text.
+    - With context parallelism (`context.share`), ranks exchange their tokens for heads before attention, and back.
+    - With dropout, no fused kernel is used, because the mask has to follow from `context.keys`.
+    - A user's custom block passes only activations, so `BlockRunner` sets `pass_context` or `pass_caches` instead.
+    """
 
     pass_context: PassContext | None = None
     """In a custom block, which passes on nothing but activations: the context of the current pass."""

@@ -74,6 +74,10 @@ class MicrobatchLoss:
     """A custom loss with the labels and columns of one rank's rows of a microbatch.
 
     It knows only the tokens that count. They are chosen on the host, so no call waits for the device.
+
+    `Head` picks these tokens with `counted`, divides them into `chunks`, and calls `of_logits` for each chunk, or
+    `of_logprobs` if the loss needs no logits. A loss that `needs_rows` gets whole rows, and may return a value for each
+    row instead of each token (`train.loss_of_rows`).
     """
 
     def __init__(self, loss: CustomLoss, labels_BT: Array, columns_BTW: Array | None, device: str) -> None:

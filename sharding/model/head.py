@@ -34,7 +34,19 @@ Objective = Callable[[Tensor], Tensor] | MicrobatchLoss
 
 
 class Head(ColumnParallelLinear):
-    """Computes the logits of this rank's token ids, or the loss of all ranks."""
+    """Computes the logits of this rank's token ids, or the loss of all ranks.
+
+    With labels, `forward` computes one of four losses:
+
+    - The cross-entropy, usually (`_mean_loss`).
+    - In preference tuning, a function of each sequence's *score*, the sum of its log-probabilities (`_of_scores`).
+    - The user's `train.loss` (`_custom_mean`). It asks either for logits, or only for the labels' log-probabilities.
+    - For a *distilled* microbatch, which has each row twice, the KL divergence of the model with LoRA's adapters from
+      the model without them (`divergence.py`).
+
+    Unless the logits are few, the first three go through `_in_chunks → _MeanLoss → add_losses`. With
+    `model.trained_tokens`, the weight is frozen, and `token_rows` has trained changes for the rows of a few tokens.
+    """
 
     may_quantize = False
     z_loss = 0.0

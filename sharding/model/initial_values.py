@@ -62,7 +62,12 @@ class InitialValues:
         """The custom block or codec that was built last: its place, and its parameters."""
 
     def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
-        """Return a whole parameter. It is fp32, but rounded to the model's type."""
+        """Return a whole parameter. It is fp32, but rounded to the model's type.
+
+        The first of these sources that applies is used: the constructor of a new custom block, that of a custom codec's
+        modules (`boundaries.`), the stored adapter of `model.adapter`, transformers' initializer for a new model of its
+        families, the pretrained weights, and `initial_value`.
+        """
         if self._model.block and name.startswith("layers.") and not (self._pretrained or self._model.lora_rank):
             return self._of_own_block(name, shape)
         if name.startswith("boundaries."):

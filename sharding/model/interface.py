@@ -52,7 +52,8 @@ class PassContext:
     is_regular: bool = False
     """Whether the rows are single texts of a length that recurs, as in pre-training; see `REGULAR_TOKENS`."""
     is_distilled: bool = False
-    """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
+    """Whether the microbatch has each row twice, to keep a LoRA model near its base: the even rows pass the layers
+    without the adapters, and the odd rows with them. See `sharding.packed_rows`."""
     probe: AttentionProbe | None = None
     """Gets the queries and keys of each layer, in a pass whose attention logits are measured."""
     keeping: Keeping = Keeping()  # noqa: RUF009 - it is frozen
@@ -141,7 +142,8 @@ class StageModule(nn.Module, ABC):
             return block(x, *others)
         if later >= context.keeping.blocks:
             return checkpoint(block, x, *others, use_reentrant=False, preserve_rng_state=False)
-        # The innermost hooks count, so these hide the block from those that offload.
+        # This block keeps its activations on the GPU. torch calls only the innermost saved-tensor hooks, so these
+        # hide the block from the hooks of `HostStash`.
         with saved_tensors_hooks(_unmoved, _unmoved) if context.keeping.offloads else nullcontext():
             return block(x, *others)
 

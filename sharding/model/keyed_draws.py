@@ -62,7 +62,13 @@ def _by_name(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str
 
 
 class _Draws(TorchDispatchMode):
-    """Intercepts torch's operators, and replaces the results of the random ones."""
+    """Intercepts torch's operators, and replaces the results of the random ones.
+
+    Usually a draw gets the rows' keys at the next place, so the n-th draw of a block is the same in every repetition.
+    That fails for a mixture's experts, which each get only some tokens, and may not run at all. So the class watches
+    for an indexing call that *gathers* tokens. Until their results are scattered back, a draw with one row for each
+    gathered token uses those tokens' own keys.
+    """
 
     def __init__(self, keys: RowKeys, tokens: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

@@ -103,7 +103,8 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
     if isinstance(values, InitialValues):
         source = values.source(name, held.shape, quantizes=quantizes)
         rounded = rounded or values.rounds_to_bf16
-    if source is None:  # these may be trained weights, which must not stay behind in the cache
+    # Without a pretrained source, quantize in memory: these may be trained weights, which must not stay in the cache.
+    if source is None:
         source = in_memory(values(name, held.shape))
         if quantizes and (kind := quantized_type(model)):
             source = MemoryTensor(kind, held.shape, np.concatenate([*source.rounded_pieces(kind)]))

@@ -39,7 +39,11 @@ MOST_NAMED_IDS = 256
 def with_tried_loss(train: TrainConfig, vocab_size: int) -> TrainConfig:
     """Try the custom loss, and return the settings with `loss_hash` and `loss_of_rows`. Raises PartError if it fails.
 
-    A loss that asks for columns is only hashed while the data have not told their types.
+    *Columns* are further values for each token, which the data supply. Until their dtypes are known, a loss that asks
+    for them cannot be tried, and only gets its hash.
+
+    The loss is first tried as one that returns a value for each token. If that fails and it asks for the rows' lengths,
+    it is tried again as one that returns a value for each row.
     """
     train = replace(train, loss_hash=find_part("loss", train.loss, train.loss_hash or None).source_hash)
     loss = CustomLoss(replace(train, z_loss=0.0, loss_of_rows=False))

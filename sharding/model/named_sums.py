@@ -76,6 +76,13 @@ def collecting_sums() -> PassSums | None:
 class PassSums:
     """The named sums of one rank's rows of a training microbatch.
 
+    One object serves one microbatch, in this order:
+
+    1. `StagePasses` enters `collecting` for the forward pass. Inside it, `BlockRunner` enters `inside_block`, and a
+       custom loss `inside_loss`. These set the weights of what `add_loss` and `report` get meanwhile.
+    2. The stage's module calls `attached`, which ties the auxiliary losses to its output's backward pass.
+    3. After the backward pass, the engine calls `read`, and the result goes into the replica's report.
+
     Args:
         labels_BT: the labels of these rows.
         microbatches: the number of microbatches in the step, whose mean is trained on.

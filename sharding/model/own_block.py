@@ -54,6 +54,7 @@ def new_block(model: ModelConfig, layer: int) -> nn.Module:
         raise PartError(f"The block {model.block!r} cannot be built: {type(error).__name__}: {error}") from error
     if not isinstance(block, nn.Module):
         raise PartError(f"The block {model.block!r} must be a torch.nn.Module, but is a {type(block).__name__}.")
+    # Compare with what the driver has measured: each parameter's shape, or else only the sizes, if there are any.
     if model.custom:
         fits = model.custom.kind(layer).shapes == parameter_shapes_of(block)
     else:

@@ -45,7 +45,12 @@ _GENERIC_STAGE: Hook[Callable[..., StageModule]] = Hook("sharding", "generic_sta
 
 
 class Stage(StageModule):
-    """A stage of Tessera's built-in decoder. With tensor parallelism, each parameter is this rank's slice."""
+    """A stage of Tessera's built-in decoder. With tensor parallelism, each parameter is this rank's slice.
+
+    Its blocks are `Block`s, or a user's custom ones (`model.block`). A custom codec may add trained modules, its
+    *ends*: a `receiver` before the stage's first block, and a `sender` after its last (`learned_ends.py`). A stage that
+    is the whole model has both ends of every boundary, between its blocks.
+    """
 
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
@@ -114,6 +119,7 @@ class Stage(StageModule):
         tokens = x.shape[1]
         x_BTD = x if self.embedding is None else self.embedding(x)
         ids_BT = context.ids
+        # A codec's ends may read the token ids. A pass without labels, as in generation, takes them from its input.
         if self.boundaries and self.embedding is not None and ids_BT is None:
             is_continued = cache is not None and cache.layers[str(self._first_layer)].tokens
             ids_BT = x if is_continued else known_ids(x)

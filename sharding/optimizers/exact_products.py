@@ -42,7 +42,11 @@ FEW_COLUMNS = 32
 
 
 def sliced_product(a: Tensor, b: Tensor) -> Tensor:
-    """Return a @ b.T in float64. The elements are whole numbers up to 2^22, and the sums stay within 2^53."""
+    """Return a @ b.T in float64. The elements are whole numbers up to 2^22, and the sums stay within 2^53.
+
+    Each element is split into three int8 digits, x = x0 + 256 x1 + 256^2 x2. The result is the sum of the nine int8
+    matmuls ai @ bj.T, each times 256^(i + j). Below, `place` is i + j.
+    """
     left = _slices(a)
     right = left if b is a else _slices(b)
     total = torch.zeros(len(left[0]), len(right[0]), dtype=torch.float64, device=a.device)

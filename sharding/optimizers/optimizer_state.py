@@ -45,7 +45,19 @@ TEXT_PER_VALUE = 16
 
 @dataclass(frozen=True)
 class Entry:
-    """An attribute, or one item of a dict in an attribute."""
+    """An attribute, or one item of a dict in an attribute.
+
+    Examples, by the optimizer's own code:
+
+                             holder     attribute   indexed     key       weights
+        self.count           ""         "count"     ""          None      ()
+        self.inner.count     "inner."   "count"     ""          None      ()
+        self.stats["mean"]   ""         "stats"     BY_KEY      "mean"    ()
+        self.norms[weight]   ""         "norms"     BY_WEIGHT   None      (that weight's name,)
+
+    `BY_ID` is for `self.norms[id(weight)]`, and `BY_NAME` for a dict by parameter name. These keys are not saved:
+    `load` makes them from the new optimizer's parameter.
+    """
 
     holder: str
     """The path to the object that has the attribute, such as `inner.`; empty for the optimizer itself."""
@@ -202,6 +214,7 @@ class OptimizerState:
             if isinstance(value, dict):
                 value = _on_device(value, parameter.device)
             elif not (isinstance(value, Tensor) and value.numel() == 1 and not value.is_floating_point()):
+                # All tensors but a single integer, such as a counter, move to the parameter's device.
                 value = tree_map_only(Tensor, lambda tensor: tensor.to(parameter.device), value)
             if not indexed:
                 attributes[attribute] = value

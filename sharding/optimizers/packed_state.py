@@ -1,9 +1,13 @@
 """A custom optimizer's state of one parameter as one fp32 vector, which checkpoints and peers take like any tensor.
 
-The state is tensors and plain values, in lists, tuples, dicts, sets and deques, and generators of random numbers. The
-vector has the length of a JSON text that describes them, that text, the values of the tensors, and then zeros. So a
-vector of zeros is no state at all. What is not fp32 is stored as two bytes a value, which is exact and always finite.
-Nothing is pickled.
+The state is tensors and plain values, in lists, tuples, dicts, sets and deques, and generators of random numbers. Its
+*outline* is a JSON text in which each tensor is replaced by its dtype and shape. For `{"step": 3, "m": torch.ones(2)}`,
+the vector is:
+
+    | bytes of the outline | {"dict":[["step",3],["m",{"float32":[2]}]]} | 1.0 1.0 | zeros |
+
+So a vector of zeros is no state at all. The outline, and any tensor that is not fp32, is stored as two bytes in each
+value, which is exact and always finite. Nothing is pickled.
 """
 
 from __future__ import annotations

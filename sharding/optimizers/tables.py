@@ -32,7 +32,7 @@ aten = torch.ops.aten
 OF_A_TABLE = re.compile(
     r"bias(es)?|sinks?|\w*norms?|ln|scales?|gains?|gammas?|betas?|alphas?|lambdas?|log|decay|slopes?|temperatures?"
 )
-"""The words in a name that mark a parameter as a table."""
+"""The words in a name that mark a parameter as a table, as in `up_proj_bias`, `sinks` and `A_log`."""
 OF_A_WEIGHT = ("weight", "weights", "proj", "kernel", "matrix")
 LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.RNNBase)
 """Their matrices are weights, whatever they are called."""
@@ -61,10 +61,11 @@ def find_tables(model: ModelConfig, seq_len: int) -> list[str]:
 def is_named_as_table(name: str, others: Collection[str]) -> bool:
     """Whether a name such as `mlp.experts.up_proj_bias` is that of a table, in a module with these other names."""
     *modules, leaf = (part for part in ("", *name.split(".")) if not part.isdecimal())
-    if leaf == "D":
+    if leaf == "D":  # only Mamba's, which stands beside its `A_log`
         return name.removesuffix("D") + "A_log" in others
     words = _words(leaf)
-    if words and words[-1] in OF_A_WEIGHT:  # `post_norm.weight` and `norm_weight` are none, but `norm_proj.weight` is
+    # The word before `weight` decides: `post_norm.weight` and `norm_weight` are tables, but `norm_proj.weight` is not.
+    if words and words[-1] in OF_A_WEIGHT:
         owner = words[:-1] or _words(modules[-1] if modules else "")
         return bool(owner and re.fullmatch(r"bias|\w*norms?|ln", owner[-1]))
     return any(map(OF_A_TABLE.fullmatch, words))
@@ -135,6 +136,7 @@ class _Uses(TorchDispatchMode):
         self.elementwise: set[str] = set()
         """The parameters that have been added to activations, or have scaled them."""
         self.otherwise: set[str] = set()
+        """The parameters that were used in any other way, such as in a matmul. These are no tables."""
 
     def __torch_dispatch__(self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         operation = func.overloadpacket

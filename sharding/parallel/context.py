@@ -105,6 +105,11 @@ class TokenShare:
         """Exchange this rank's tokens of all heads for all tokens of its heads: return [B, n, T, H] of each tensor.
 
         A message has the tokens first, so the results are views of what arrives.
+
+        With queries, keys and values, a flat message is a tensor [t, B, width]. Along the width, it has the receiver's
+        heads:
+
+            | its n query heads | its k key heads | its k value heads |
         """
         batch = len(xs_BNtH[0])
         sizes = [x.shape[3] for x in xs_BNtH]

@@ -147,6 +147,13 @@ class DenseMatrix(FrozenMatrix):
 class QuantizedMatrix(FrozenMatrix):
     """Holds the blocks of the whole matrix that touch its slice, so all layouts compute with the same values.
 
+    A block has 64 consecutive values of the flattened matrix, so a slice need not begin where a block does:
+
+    - If the matrix's width is a multiple of 64, each row keeps only the blocks that touch the slice. For the columns
+      100 to 199, those are the columns 64 to 255: `_width` is 192, and `_skipped_columns` is 36.
+    - Otherwise blocks run on into the next row, and whole rows are kept. For a slice from row 1 of a matrix of width
+      100, the first kept block begins at value 64: `_skipped_values` is 36.
+
     Args:
         dtype: a key of QUANTIZED.
         pieces: the blocks of the whole matrix, as `TensorSource.pieces` yields them.

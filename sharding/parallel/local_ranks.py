@@ -9,6 +9,9 @@
 
 A `ParameterSlice` says what a rank holds, whatever the kind of split. Ranks that differ only in their data and context
 parallel numbers are *copies*: they hold the same slices, and DeepSpeed partitions the optimizer state over them.
+
+With two data parallel and two tensor parallel ranks, the `tensor` and `slices` groups are {0, 1} and {2, 3}, and the
+`copies` and `tokens` groups are {0, 2} and {1, 3}.
 """
 
 from __future__ import annotations

@@ -23,7 +23,17 @@ from sharding.parallel.slices import ParameterSlice
 
 @dataclass(frozen=True)
 class Piece:
-    """Elements `start` to `stop` - 1 of a flattened parameter, or of some of its columns if `columns` is not 0."""
+    """Elements `start` to `stop` - 1 of a flattened parameter, or of some of its columns if `columns` is not 0.
+
+    A slice of whole rows is itself a range of the parameter, so its pieces need only `start` and `stop`. A slice of
+    columns numbers its own elements. For columns 2 and 3 of a 3 x 6 matrix, those numbers are:
+
+        . . 0 1 . .
+        . . 2 3 . .
+        . . 4 5 . .
+
+    `Piece(1, 5, first=2, columns=2, width=6)` has the elements 1 to 4, whose places in the matrix are 3, 8, 9 and 14.
+    """
 
     start: int = 0
     stop: int = 0

@@ -45,7 +45,14 @@ class TokenCopies:
 
 @dataclass(frozen=True)
 class SortedChoices:
-    """One row for each choice of a token, sorted by what is chosen: an expert, or a rank."""
+    """One row for each choice of a token, sorted by what is chosen: an expert, or a rank.
+
+    If token 0 has chosen the experts 5 and 3, and token 1 the experts 4 and 5, there are four rows:
+
+        chosen             [3, 4, 5, 5]
+        of_tokens.tokens   [0, 1, 0, 1]
+        of_tokens.places   [[2, 0], [1, 3]]
+    """
 
     chosen: Tensor
     """What each row has chosen, [R]."""

@@ -102,7 +102,8 @@ class _InputGradient(torch.autograd.Function):
 class _LateProduct(torch.autograd.Function):
     """Computes a matmul after `_InputGradient` has saved its inputs, which torch does only when a function returns.
 
-    A recomputation ends with the last saved tensor. So it skips a block's last matmul, whose result nobody needs.
+    Activation checkpointing stops recomputing a block as soon as its last tensor is saved. Saving the inputs first
+    lets it skip the block's last matmul, whose result the backward pass does not need.
     """
 
     @staticmethod
@@ -157,6 +158,10 @@ class RecordingLinear(nn.Linear):
 
 class WeightGradients:
     """Computes the weight gradients of a module's linear layers.
+
+    The engine runs each backward pass inside `recording`, and later calls `finish`. During the pass, a layer hands over
+    its work in one of three forms: an ordinary layer calls `record` with its input and its output's gradient, an FP8
+    layer calls `defer` with a function, and the head's chunked loss calls `take` with the finished gradient.
 
     Args:
         module: has the layers.

@@ -28,7 +28,17 @@ class Coding(StrEnum):
 
 @dataclass(frozen=True)
 class CodecSteps:
-    """The steps that calibrate the codec, and those that check it. A run from scratch has none."""
+    """The steps that calibrate the codec, and those that check it. A run from scratch has none.
+
+    With `calibrating=(0, 1)` and `scoring=(range(2, 4),)`:
+
+        step             0           1           2       3       4        5
+        what it does     calibrate   calibrate   score   score   update   update
+        updates_before   0           0           0       0       0        1
+        batch_of         0           1                           0        1
+
+    A *check* compares the validation loss with the codec and without it. Here it would come before step 2.
+    """
 
     calibrating: tuple[int, ...] = ()
     """The steps that calibrate, in ascending order."""

@@ -2,6 +2,9 @@
 
 Weights that are not trained can be stored in a smaller format than the compute dtype. A matmul then *widens* them,
 which means converts them to the compute dtype, one *tile* (a part of the matrix) at a time.
+
+`model.frozen` is `model` if frozen weights stay ordinary parameters, `published` if they keep the pretrained model's
+own format, and else a key of `BYTES_PER_PARAMETER`.
 """
 
 from __future__ import annotations

@@ -73,7 +73,10 @@ class LayerShares:
         return 0
 
     def without_stand_in(self) -> dict[int, float]:
-        """Return the stages that no holder of another stage may take over, with the least share that one would get."""
+        """Return the stages that no replica of another stage may take over, since both stages would exceed the limit.
+
+        Each maps to the least share of the model that such a replica would have had.
+        """
         stages = range(len(self.stages))
         least = {
             stage: min((self.share(self.layers([stage, other])) for other in stages if other != stage), default=0.0)

@@ -3,7 +3,8 @@
 The estimate tells whether a stage fits a machine before anything is allocated. `estimate_memory` is the entry point. It
 adds up weights, optimizer state, gradients, activations and temporary tensors, separately for host and GPU. Throughout
 the file, `size` is the bytes of one value in the compute dtype, and `share` is the fraction of a layer that the largest
-tensor parallel rank holds. `sharding.plan.holders` explains holders.
+tensor parallel rank holds. A *holder* is a participant of an open run that keeps a stage's state on a CPU, and trains
+only if no other replica can (`sharding.plan.holders`).
 
 The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory, in the
 layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model. Those for
@@ -124,9 +125,10 @@ class Duties:
     codec_values: int = 0
     """The size of what its codecs learn, which is about that of their sums."""
     spares_disk: bool = False
-    """Whether it provides states from memory, and leaves the rest of a slow write on its disk."""
+    """True in a run with holders and local steps. The participant then provides states to joiners from memory, and
+    leaves the rest of a slow write on its disk."""
     only_holds: bool = False
-    """Whether it never takes a step of its own. It then computes only disputed passes."""
+    """Whether it is a holder that never takes a step of its own. It computes only passes whose results are disputed."""
     may_get_replicas: bool = False
     """Whether a stage that has only one replica may get more."""
 
@@ -184,6 +186,13 @@ def estimate_memory(
     What offload=disk keeps in files is left out. So is what `local.activation_checkpointing=auto` keeps on a GPU that
     has room for more; see `sharding.plan.keeping`. Data parallel ranks with room also keep the whole sum of their
     gradients; `sharding.plan.gradient_sums` says when, and how much that adds.
+
+    The function collects four groups of bytes, and assigns them to host or GPU at its end:
+
+    - `state`, the master weights and moments, and `partitions`, ZeRO 3's part of the parameters. Both are on the device
+      unless they are offloaded.
+    - `computing`, which is always on the device: parameters, gradients, activations and temporary tensors.
+    - `machine`, which is always in host memory: imports, averages, and copies that are being saved.
     """
     local = local.for_device()
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
@@ -275,9 +284,10 @@ def estimate_memory(
     # For a dispute, each rank puts its weights aside, unless it has master weights from which to restore them.
     swaps = duties.checks and duties.averaging.has_local_steps and not is_bf16 and not duties.only_holds
     compiles = trained >= COMPILED_FROM and duties.averaging.bits < 16 and duties.control_process
+    # Compiled loops are loaded in up to two processes: the control process rounds, and the shard takes the outer step.
     compilers = compiles + (duties.averaging.has_local_steps and trained // local.world_size >= COMPILED_FROM)
     machine = _sum(machine, MemoryParts(imports=compilers * COMPILER, working=FP32 * trained if swaps else 0))
-    if duties.only_holds:
+    if duties.only_holds:  # such a holder needs no optimizer, parameters or gradients of its own, so these are replaced
         state = MemoryParts()
         fetched = FP32 * trained + codec_bytes  # an average that it catches up with
         disputed = round(activations + passes)
@@ -292,7 +302,7 @@ def estimate_memory(
     if on_gpu and trained >= COMPILED_FROM and duties.averaging.bits < 16 and local.world_size == 1:
         machine = _sum(machine, MemoryParts(averaging=round(trained * (duties.averaging.bits + 0.25) / 8)))  # its codes
     machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * table_share(local)), activations=waiting))
-    # The sums are a part of the average, and the CPU corrects a copy of the tables.
+    # The codecs' sums are a part of the average, and the CPU corrects a copy of the codecs' prediction tables.
     machine = _sum(machine, MemoryParts(averaging=codec_bytes // local.world_size, working=2 * codec_bytes))
     if offloads:
         machine = _sum(machine, partitions, state if local.offload == "cpu" else MemoryParts())
@@ -377,7 +387,8 @@ def _outside_the_engine(
 def _beside_holders(usual: MemoryParts, weights: int, largest: int, local: LocalConfig, duties: Duties) -> MemoryParts:
     """Correct the result of `_outside_the_engine` for a run with holders. `largest`: the bytes of one tensor."""
     sent = round(weights * (duties.averaging.bits + 0.25) / 32)
-    # The previous average is kept for replicas that lag. One that computes also keeps its sums' terms for a check.
+    # The previous average is kept for replicas that lag. A replica that trains also keeps the terms that it has
+    # summed, for a check.
     kept = sent if duties.only_holds else 4 * sent + weights // 2
     sums = 2 * FP32 * duties.codec_values  # as they were sent, and those of the other side or for a newcomer
     saving = min(usual.saving, COPIED_AT_ONCE) + largest

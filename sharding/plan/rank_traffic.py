@@ -74,6 +74,10 @@ def rank_traffic(
     `room`, `on_gpu` and `codec_values` are those of `gradient_sums`. `recomputed_blocks` is the number of blocks that
     are computed twice: by default all with `local.activation_checkpointing`, and else none. For `exports_gradient`,
     see `Duties`.
+
+    The main part below counts the traffic among *copies*, the ranks that hold the same slices. Their gradients travel
+    once a step if the whole sum fits, and else in buckets for every microbatch. ZeRO 1 and 2 gather the new weights
+    once a step. ZeRO 3 gathers them for every microbatch, unless there is room to keep them.
     """
     sums = gradient_sums(model, stage, local, room, on_gpu=on_gpu, codec_values=codec_values)
     if local.world_size == 1:
@@ -180,7 +184,12 @@ def _tensor_parallel(
 def _update(
     model: ModelConfig, stage: StageSpec, optimizer: OptimizerConfig, local: LocalConfig, zero: int, exports: bool
 ) -> Traffic:
-    """Return the traffic that puts the gradient into the common order, and brings the average to the updating ranks."""
+    """Return the traffic that puts the gradient into the common order, and brings the average to the updating ranks.
+
+    This follows `sharding.engine.divided_update`. The gradient's slices are first joined, unless they can stay on their
+    ranks. Parameters that Muon or a custom optimizer needs whole go to their owners. At last, gradients and the owners'
+    results go to the ranks with the master weights, or to all ranks if ZeRO does not divide those.
+    """
     trained = trained_parameters(model, stage)
     inner = traits(optimizer)
     whole = 0

@@ -60,7 +60,16 @@ Mix = list[dict[str, Any]]
 
 @dataclass(frozen=True)
 class Change:
-    """Settings that the run's owner has changed, or samples that the run skips after a spike of its loss."""
+    """Settings that the run's owner has changed, or samples that the run skips after a spike of its loss.
+
+    There are four kinds:
+
+    - The owner's change has `settings` and a `signature`.
+    - The owner's order to go back to a checkpoint has `GO_BACK` among its settings, and may skip samples.
+    - A skip after a spike has only `skipped`, and takes effect at `step`.
+    - A skip with a `sample` takes effect when the run reaches that sample. It leaves out a microbatch that was not
+      finite, or is an earlier skip that a rollback has moved.
+    """
 
     step: int
     """The first step that it applies to. A rollback to an earlier commit moves it there."""
@@ -149,7 +158,13 @@ class _Span:
 
 @dataclass(frozen=True)
 class Steering:
-    """A run's config with its changes."""
+    """A run's config with its changes.
+
+    The changes cut the run into `_spans`, and each lookup finds the span of its step. With 8 samples a step, a new
+    learning rate at step 5, and a skip of 16 samples at step 10:
+
+        | steps 0 to 4, from sample 0 | steps 5 to 9, from sample 40, new rate | steps 10 on, from sample 96 |
+    """
 
     configured: StepSettings
     codec_steps: CodecSteps = field(default_factory=CodecSteps)

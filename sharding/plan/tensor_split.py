@@ -2,6 +2,11 @@
 
 The engine and the estimates of memory need to know which slice each rank holds. `weights` are the ranks' relative
 sizes, which may be unequal. For layers of transformers, `sharding.sublayers` describes what can be split.
+
+A `Sublayer` is a module of such a layer, for example its attention. A `Division` is a set of its tensors that are all
+split by the same *units*: query heads, or columns. With 8 heads of size 64 and two equal ranks, rank 1 holds the
+outputs 256 to 511 of the query projection, and the same inputs of the output projection. A sublayer that needs all its
+units on every rank is split `by_matrix`: each matrix by itself, with an exchange of its result.
 """
 
 from __future__ import annotations
