@@ -100,7 +100,11 @@ class Disputes(Part):
 
     @on_message(Dispute)
     def disputed(self, sender: str, message: Dispute) -> None:
-        """Tell the owner of another member's dispute. From a contributor, only names count that others give, too."""
+        """Tell the owner of another member's dispute. From a contributor, only names count that others give, too.
+
+        A trusted sender is believed. A contributor's dispute is told if another witness has accused the same member.
+        Otherwise it is only noted, and too many unconfirmed disputes in one round count as the contributor's own fault.
+        """
         context = self._context
         if not context.trust.needs_second_witness(sender):
             self._tell_owner(sender, message)
@@ -116,6 +120,7 @@ class Disputes(Part):
                 context.trust.enter_fault(sender, Fault.UNCONFIRMED, "it disputes the work of many members")
 
     def _hear(self, witness: str, peer: str) -> bool:
+        """Note a witness's accusation with the trust policy, and return whether the accusation counts."""
         return self._context.trust.hear(witness, peer, Fault.WRONG, has_cost=False)
 
     def _hear_of_twin(self, witness: str, twin: str) -> bool:

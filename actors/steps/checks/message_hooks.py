@@ -46,6 +46,7 @@ def order_error(
         case CheckRequest():
             fits = (sender, me) == (order.witness, order.twin)
         case RecordRequest():
+            # The twin asks a neighbour for tensors. Inside one cluster, it also asks the checked member to sign.
             fits = sender == order.twin and (me in order.neighbours or (order.is_unsigned and me == order.checked))
             fits = fits and order.stage in context.decision.assignments.get(sender, ())
         case Recorded(boundary=boundary):

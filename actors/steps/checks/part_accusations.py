@@ -55,6 +55,7 @@ class PartAccusations(Part):
         context = self._context
         decision = change.decision
         if change.next_step:  # `decision.holders` are the replicas that hold the committed averages
+            # A replica whose part was committed starts from zero. One that was left out and refuted gets a strike.
             for peer in [peer for peer in self._refuted if peer in decision.holders and self.sizes.has_worked(peer)]:
                 del self._refuted[peer]
             me = context.me.peer_id
@@ -101,7 +102,7 @@ class PartAccusations(Part):
         context = self._context
         for member in context.view.replicas(context.me.stage):
             if member.peer_id in context.peers.reachable and member.peer_id not in context.peers.presumed:
-                context.send(member.peer_id, message)  # those that get a replica's slices have links to each other
+                context.send(member.peer_id, message)  # replicas that exchange slices have links already
 
     @on_message(PartAccusation)
     def accused(self, peer: str, message: PartAccusation) -> None:

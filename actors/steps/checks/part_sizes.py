@@ -95,6 +95,13 @@ def smallest_like(known: PartSize, count: int) -> float:
 class PartSizes:
     """Tracks the declared and measured sizes of a stage's parts, and decides whether this replica refuses a round.
 
+    A round calls `begin`, then `declare` and `add_slice` as slices arrive. `refused` judges the round when all parts
+    are declared, and again when the average is complete. `accept` follows, and `committed` after the decision.
+
+    There are two thresholds. A part that *stands out* (`LEAST`, `MOST`, `SMALL`) is refused, and its work is repeated.
+    A part that is *absurd* (`MOST`, `ZERO`) may also count against its sender. With only two replicas, neither knows
+    who is wrong, so an absurd part is reported as a dispute, and the round goes on.
+
     Args:
         context: shared state.
         accuse: called with a replica that has sent more than it has declared.
@@ -366,7 +373,11 @@ class PartSizes:
 
 
 class CheckedPartRules(ExactPartRules):
-    """Averages all parts unchanged, like `ExactPartRules`, but refuses the round if a part has an unusual size."""
+    """Averages all parts unchanged, like `ExactPartRules`, but refuses the round if a part has an unusual size.
+
+    Over the encrypted links, the round calls `all_reduce`, `refusal_of_slice` for each slice, and `refusal`. Over
+    direct links it sees no slices, and calls `declare`, `refusal_of_parts` and `refusal_of_average` instead.
+    """
 
     def __init__(self, context: StepContext, replica: Replica, sizes: PartSizes) -> None:
         super().__init__(context, replica)

@@ -88,7 +88,17 @@ class Record:
 
 
 class Records(Part):
-    """Keeps a `Record` of each training microbatch of the step under way, and serves them to twins."""
+    """Keeps a `Record` of each training microbatch of the step under way, and serves them to twins.
+
+    A record has the four messages of a pass, in the order of their numbers:
+
+        earlier stage  -- 1 given -->     this stage  -- 2 sent -->      later stage
+                       <-- 4 returned --              <-- 3 gradient --
+
+    `take_activation` opens a record, `sign` adds each result, and `take_gradient` the gradient. `sign` of the backward
+    pass closes the record. Before that, `keeps_unsigned` takes the microbatches of a run inside one cluster, and
+    `is_exempt` those of a step that began without twins.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -141,6 +151,7 @@ class Records(Part):
             return self._began_with_twins is not True and message.index not in self._open
         if message.purpose is not Purpose.TRAIN:
             return False
+        # If this process has missed the step's beginning, a later stage believes an unsigned input, and stage 0 signs.
         is_exempt = self._began_with_twins is False or (self._began_with_twins is None and message.stage > 0)
         if is_exempt:
             self.drop(message.index)  # that of an earlier route

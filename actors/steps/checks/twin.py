@@ -87,6 +87,13 @@ class _Task:
 class Twin(Part):
     """Gets the inputs and answers of a pass from both neighbours, computes it, and tells the witness what it finds.
 
+    A check has three phases, and `_answer` can end it in any of them:
+
+    1. `_task` opens it at its first message, which may be a tensor that has overtaken the `CheckRequest`, and asks for
+       the rest. Inside one cluster, the checked member is also asked for its signatures.
+    2. `recorded` collects the tensors, until `_compute_if_complete` gives them to the shards.
+    3. `recomputed` compares the results. After a difference, it has the pass computed up to two more times.
+
     Args:
         context: shared state.
         inner_steps: returns how many inner steps this replica has taken in the round.

@@ -104,6 +104,16 @@ class _Check:
 class Witness(Part, PassWatch):
     """Watches the passes of this participant's stage.
 
+    For each microbatch, `admits` verifies what arrives, and `answered` signs what leaves. After the last pass here,
+    `_choose` may open a check, `_ask` sends it to a twin, and `result` or `overdue` ends it or asks the next twin.
+    `after_checks` holds this replica's `ReadyToCommit` back meanwhile.
+
+    Suspicion has two levels. A *watched* member has at least `WATCHED_SHARE` of its passes checked. A *doubted* member
+    has all its passes with the common weights checked.
+
+    An open run's rounds may be *flowing*, which means that lost microbatches are dropped instead of repeated. `kinds`
+    says what differs then. For example, a first check may be *routine*: the twin tries its present local weights first.
+
     Args:
         context: shared state.
         records: keeps and signs the tensors that cross this stage's boundaries.
@@ -152,7 +162,7 @@ class Witness(Part, PassWatch):
         self._confirmed: Counter[str] = Counter()
         """Member -> its passes that twins have confirmed."""
         self._opening: PlanNumber | None = None
-        """The first plan of the round."""
+        """The first plan of the round; None if its passes need not have the common weights."""
         self._first_round: int | None = None
         """The step of the first round that this process has seen open; -1 if it has seen the run begin."""
         self._first_slot = -1
@@ -204,11 +214,13 @@ class Witness(Part, PassWatch):
     # Passes
 
     def round_opened(self, plan: PlanNumber) -> None:
-        """Remember the round's first plan: a replica takes its first local step only after all its passes of it.
+        """Remember the round's first plan: a replica takes its first local step only after all its passes of that plan.
 
-        That is not relied on in the first round after a restart, where the plan may come again, and this process may
-        ask for passes that an earlier one has had. Nor is it for a later leader, who cannot know that replicas have
-        followed an earlier one, whose plan was still on its way.
+        So `admits` can refuse an answer on this plan's routes that claims a local step. Honest answers may claim one in
+        two cases, in which no plan is remembered:
+
+        - In the first round after a restart, the plan may come again, with passes that the earlier process has had.
+        - A later leader cannot know whether replicas have followed an earlier leader's plan that was still on its way.
         """
         if self._first_round is None:
             self._first_round = self._context.step

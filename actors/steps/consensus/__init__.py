@@ -19,8 +19,8 @@ can be no first such proposal.
 
 A joiner without a ticket believes two members that agree, or a single one if there is no other.
 
-Any member that has joined without a ticket can stop the run. Outside a club, more such members than may lie have to ask
-for that.
+Any member that has joined without a ticket can stop the run. Outside a club, more than `consensus.liars` such members
+have to ask for that.
 
 If a removal leaves a committee with fewer than 3f + 1 voters, other members stand in for them.
 
@@ -39,7 +39,7 @@ If the run tolerates as many lying voters as it has, these rules hold:
   can cause that, too.
 - Voters refuse a proposal that they see to be wrong, such as an invented ticket or an average that its replicas have
   not signed.
-- A return to an earlier commit needs more leaders to propose it than may lie.
+- A return to an earlier commit has to be proposed by more than `consensus.liars` leaders.
 
 The voters take turns as leader if all members vote, or if liars are tolerated. Otherwise the leader stays until it
 fails, or loses its vote.

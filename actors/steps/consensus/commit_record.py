@@ -4,6 +4,15 @@ The leader builds a `CommitRecord` from the members' reports, and proposes it as
 source for the report, the metrics, `status` and the progress display. A *flowing* round is an open run's round of local
 steps, in which a lost microbatch is dropped instead of repeated. `ADDED` marks fields that a later release has added
 (see `schema.py`).
+
+A record has one of three forms:
+
+- An ordinary step has `counted`, and neither `local_steps` nor `round`.
+- A whole round of local steps, as it is decided, has `local_steps`, and its `counted` is empty.
+- `single_steps` cuts such a record into one for each step, which has `counted` and `round`. Users get these.
+
+A replica has *counted* a microbatch once it has added its gradient. Within a round, microbatches are *numbered
+through*: with 8 in a step, number 19 is microbatch 3 of the round's step 2, both counted from 0.
 """
 
 from __future__ import annotations
@@ -66,6 +75,8 @@ class StepTimeline:
     """What a participant did from the last decision to its report, in equal slices of time.
 
     All participants learn of a decision at nearly the same time, so their timelines fit together without equal clocks.
+
+    For example, `devices="FF..BBAU"` is forward passes, a wait, backward passes, averaging, and an update or export.
     """
 
     slice_s: float

@@ -57,8 +57,14 @@ NO_VOTER = Voter("", -1, "nobody", -1)
 class CommittedView:
     """A numbered membership.
 
-    The only decision of view 0 needs all its voters, as their generations are not known yet. For all others, two
-    quorums have more voters in common than may lie: without liars that is a majority.
+    Who votes, and how many must agree, depends on the situation:
+
+    - In a small run, all members vote, and a quorum is a majority.
+    - In a larger run, only the `committee` votes.
+    - If the run tolerates Byzantine voters (`liars`), a quorum is larger, so that two quorums share an honest voter.
+    - If the owner has `removed` voters that are lost for good, the quorum is counted without them. If too few of a
+      committee remain, other members vote as *substitutes*.
+    - View 0 has the founders, whose generations are not known yet. So its only decision needs all its voters.
     """
 
     number: int
@@ -176,7 +182,7 @@ class CommittedView:
 
     @cached_property
     def tolerated(self) -> int:
-        """Number of voters that may lie without harm: none if they are a third of all."""
+        """The number of Byzantine voters that this view survives: `liars`, or 0 with 3 * `liars` voters or fewer."""
         return self.liars if self.voters > 3 * self.liars else 0
 
     @property
@@ -231,8 +237,9 @@ class CommittedView:
     def ballot_owner(self, slot: int, ballot: int) -> Voter:
         """Return the member that may lead with this ballot, if it votes.
 
-        Ballot 0 is the leader's. Without one, voters take turns of one slot, or of `LONG_TURN`. Higher ballots go round
-        all members, so that none changes its owner when substitutes begin to vote.
+        Ballot 0 belongs to `leader`. If that is empty, voters take turns of one slot, or of `LONG_TURN`. Higher ballots
+        go round all members, so that no ballot changes its owner when substitutes begin to vote. With members A, B and
+        C, who all vote, the ballots 0, 1 and 2 of slot 4 belong to B, C and A.
         """
         turn = slot // LONG_TURN if len(self.members) > MANY_MEMBERS else slot
         if self.committee:

@@ -3,7 +3,8 @@
 The functions are pure, so each voter can repeat the leader's choice to check it. A *seat* is a place on the committee,
 and a *group* is a set of members under one control, such as one person's machines. The rules are:
 
-1. No group gets enough seats to block a decision; if voters may lie, no more than may lie, where others suffice.
+1. No group gets enough seats to block a decision. If the run tolerates `liars` Byzantine voters, no group gets more
+   seats than that, as long as other groups can fill the rest.
 2. If there are too few groups for that, members that the owner has invited itself fill the committee. If they do not
    suffice either, the committee is smaller.
 3. Within these limits voters keep their seats, so a change never replaces a living voter by an unknown dead one.
@@ -68,12 +69,13 @@ def choose_committee(
     count = most
     limit = most
     unlimited = set[str]()
+    # First find the best size and limit for each group that the members can fill.
     for option_count, option_limit, exempt in _limits(most, liars, invited):
         fillable = sum(keys if group in exempt else min(keys, option_limit) for group, keys in sizes.items())
         if fillable >= option_count:
             count, limit, unlimited = option_count, option_limit, exempt
             break
-    else:  # some group decides alone whatever is chosen: the seats are shared evenly
+    else:  # no option keeps a single group from deciding alone, so the seats are shared evenly
         limit = 1
         unlimited = set(sizes)
 
@@ -87,6 +89,7 @@ def choose_committee(
         held = by_group[group_of[peer]]
         return max(0, held + 1 - limit), peer not in seated, by_stage[member.stage], member.since, held, peer
 
+    # Then give out the seats one by one.
     chosen: list[str] = []
     while len(chosen) < count:
         best = min(candidates, key=rank)

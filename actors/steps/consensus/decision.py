@@ -4,6 +4,14 @@ A `Decision` commits a step, changes the view or rolls back, and carries all tha
 parts of it grow with the mesh: the *roster* (the fields in `ROSTER`, such as the members) and the *details* (what each
 member has counted and measured). The *head* is the decision with both replaced by their digests. Voters sign only the
 head, and `thin_decisions.py` sends it with as little of the rest as the receiver needs.
+
+So a `Decision` object has one of three forms, all with the same `digest`:
+
+    whole              roster and details              `with_details` leads here
+    without details    `omitted_details` is set        `without_details` and `with_roster` lead here
+    head               `thin` is set, roster is empty  `head` leads here
+
+In this file, the *holders* of a decision are the replicas that had the committed averages, and can pass them on.
 """
 
 from __future__ import annotations
@@ -39,9 +47,9 @@ from sharding.plan.steering import Change
 NO_CHECKPOINT = (-1, -1)
 """A (timeline, commit) that sorts before that of every checkpoint."""
 REFERENCE = re.compile(r"([0-9]{1,18}:[0-9a-f]{64})?")
-"""The form of `Decision.reference`, or nothing."""
+"""The form of `Decision.reference`, such as `17:` and 64 hex digits, or nothing."""
 NamedManifest = tuple[int, int, bytes]
-"""Timeline and commit of a sealed checkpoint, and the hash of its manifest."""
+"""Timeline and commit of a sealed (encrypted) checkpoint, and the hash of its manifest."""
 MAX_MANIFESTS = 4
 """The most manifests that a decision names. A rollback goes back further if the newest checkpoint is damaged."""
 _MAX_LOSS_BYTES = 2048
@@ -136,7 +144,7 @@ class Decision:
     rollbacks: tuple[tuple[int, int], ...] = ()
     """All rollbacks of the run: see `timeline.py`."""
     liars: int = 0
-    """Voters that may lie. It stays the same for the whole run."""
+    """The number of Byzantine voters that the run tolerates. It stays the same for the whole run."""
     tickets: dict[str, str] = field(default_factory=dict)
     """Ticket -> peer id of the only participant that has a stage by it."""
     receipts: dict[int, bytes] = field(default_factory=dict)
@@ -155,10 +163,10 @@ class Decision:
     groups: tuple[tuple[str, str], ...] = field(default=(), metadata=ADDED)
     """Peer id and group of the assigned participants whose certificates name a site or a delegate, in order."""
     held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
-    """What was held in the runs that this one resumes. The first decision sets it."""
+    """The layers that keys and groups have had in the runs that this one resumes. The first decision sets it."""
     above_share: tuple[tuple[str, tuple[int, ...]], ...] = field(default=(), metadata=ADDED)
-    """Keys and groups that begin with more than their share, and the stages that the owner has given them. They get no
-    others. The first decision sets it."""
+    """Keys and groups that begin with more than their allowed share of the model, and the stages that the owner has
+    given them. They get no other stages. The first decision sets it."""
     convicted: tuple[str, ...] = field(default=(), metadata=ADDED)
     """Peer ids of those whose work was proven wrong, the newest last. Only a pardon lets them take part again."""
     evidence: tuple[Evidence, ...] = field(default=(), metadata=ADDED)
@@ -444,7 +452,7 @@ class MemberReport:
     routes: RouteTable = field(default_factory=RouteTable)
     """The routes of `last_plan`. A new leader continues with the newest plan that a member knows."""
     held_before: tuple[Holding, ...] = ()
-    """In view 0: what it knows to have been held in the runs that this one resumes."""
+    """In view 0: what the participant knows of `Decision.held_before`."""
     earlier: PackedWork | None = None
     """In a long round: what it has counted in the steps that are complete. `counted` then has only the others."""
     earlier_losses: tuple[float, ...] = ()

@@ -2,6 +2,9 @@
 
 Signer and verifier must get the same bytes from equal values. So a value is first put into a *canonical* encoding:
 msgpack, with sorted dictionaries, whole floats as integers, and without `ADDED` fields that have their default.
+
+A dataclass becomes the list of its original fields' values, followed by a pair for each `ADDED` field that is set. So
+`Voter("ab", 1, "amy", 0)` is `["ab", 1, "amy", 0]`, and with `since=3` it is `["ab", 1, "amy", 0, ["since", 3]]`.
 """
 
 from __future__ import annotations

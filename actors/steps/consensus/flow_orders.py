@@ -3,6 +3,10 @@
 A *flowing* round is an open run's round of local steps. Each microbatch gets one route and is dropped if that fails, so
 the stages may count different microbatches. A replica's *part* is its contribution to its stage's average. *Founders*
 are the participants with which the run began, and a *door* is an admission server.
+
+A plan carries a `FlowState`, and an order to average a `FlowAverage`. Each member keeps a *log* of its passes, which it
+sends to the leader. A codec that learns does so from *sums* over the tensors at its boundary, which travel as a part of
+the average.
 """
 
 from __future__ import annotations

@@ -4,6 +4,14 @@ In an undisturbed step, the leader sends a `Plan` (who computes which microbatch
 member answers `ReadyToCommit`. An *order* is one of these two messages of the leader. Orders are numbered, and an
 answer repeats slot, ballot and number, so that stale answers are recognised. A replica has *counted* a microbatch once
 its gradient is in the replica's sum. The other messages report liveness, changes and stalls.
+
+Some fields serve only one situation:
+
+- With local steps, one `StartAveraging` ends a *round* of several steps. Its work travels as `bitmaps`, or as `packed`
+  in a long round. An open run's round may be *flowing*: lost microbatches are dropped instead of repeated.
+- In a large mesh, each member gets only its own *part* of an order, with bitmaps in the place of lists of peers.
+- If the replicas' reports have not matched, the average is repeated as a *signed round*, to find who is wrong.
+- In a *closing step*, the run's last, nothing is averaged, and members only report.
 """
 
 from __future__ import annotations
@@ -71,7 +79,7 @@ class PackedRows:
     train: bytes
     validate: bytes
     repeats: bytes = b""
-    """The longer rows of routes with holders."""
+    """The longer rows of microbatches that are repeated on another route; see `PlannedRoute.holders`."""
 
 
 @dataclass(frozen=True)

@@ -104,7 +104,7 @@ class RequestDenied(Message):
 class Abort(Message):
     """To all: the run has ended for the sender, as it has failed, or a user has stopped it.
 
-    It ends for the receiver when more voters say so than may lie.
+    The run ends for the receiver once more than `view.tolerated` voters, the bound on Byzantine faults, have sent it.
     """
 
     after_end = True

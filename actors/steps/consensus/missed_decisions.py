@@ -40,7 +40,7 @@ def answer(
     missed = (*proofs.between(slot, newest.decision.slot), newest)
     if view_number is not None and view_number < 0:  # a newcomer needs no records
         missed = (*_changes(missed[:-1]), newest)
-    elif slot > 0 and len(missed) < newest.decision.slot - slot:
+    elif slot > 0 and len(missed) < newest.decision.slot - slot:  # some are no longer in memory
         # The page begins with the decision that the participant has, from whose roster the others follow.
         page = leading(islice(history(slot), STORED_PAGE), PAGE_BYTES)
         if len(page) > 1:

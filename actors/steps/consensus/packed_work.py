@@ -7,6 +7,15 @@ Each stage has a table with a row for each step and a column for each microbatch
 has counted it. The first row is written whole, and each later one as its exceptions to the row before. While speeds and
 members stay, the leader plans the same routes in each step, so there are none. Columns are in the order of the lanes
 (`large_mesh/lanes.py`), where neighbouring cells name neighbouring replicas, so an exception takes about two bits.
+
+For example, with two replicas numbered 1 and 2, and the columns already in that order:
+
+    step    table      encoded by `_exceptions`
+    0       1 1 2 2    3 1 3 1
+    1       1 1 2 2    0 0 0 0
+    2       1 2 2 2    0 5 0 0
+
+`PackedWork.data` has the encoded tables of all stages, compressed with zlib.
 """
 
 from __future__ import annotations

@@ -5,10 +5,11 @@ promises. A proposer repeats the accepted proposal with the highest ballot among
 a quorum has accepted. Only the generation that the view names may vote: a process that has lost its acceptor state is
 another generation.
 
-If voters may lie (`CommittedView.tolerated`), a proposal is endorsed by a quorum before it is accepted:
+"Voters may lie" means that the view tolerates Byzantine voters (`view.tolerated` > 0). A proposal is then *endorsed* by
+a quorum before it is accepted:
 - An acceptor endorses one proposal per ballot, so a leader cannot have two accepted with the same ballot.
-- One that has accepted a proposal endorses another one only if a quorum had endorsed that with a later ballot.
-- It follows a higher ballot only after its own timeouts, so that a single voter cannot replace a leader that works.
+- An acceptor that has accepted a proposal endorses another only if a quorum has endorsed the other with a later ballot.
+- An acceptor follows a higher ballot only after its own timeouts, so that one voter cannot replace a working leader.
 
 A member outside of the committee promises and accepts nothing that counts. It follows ballot 0, and a higher one only
 when it is shown the promises of a quorum.
@@ -45,6 +46,16 @@ class ProposerState:
 
 class PaxosInstance:
     """One participant's acceptor and proposer for the slot after the newest decision.
+
+    It sends and stores nothing itself. The caller passes the returned messages on, and writes `acceptor_state` to disk
+    before an answer leaves. A slot takes these calls:
+
+        leader           each voter
+        start_prepare    on_prepare    phase 1, which ballot 0 skips after view 0
+        on_promise
+        propose          on_accept     phase 2; if voters may lie, this returns `Endorsed`,
+        on_endorsed      on_accept     and `Accept` is sent again with a quorum's endorsements
+        on_accepted      on_decided    the leader calls `on_decided`, too
 
     Args:
         me: peer id of this participant.
@@ -266,7 +277,7 @@ class PaxosInstance:
         return True
 
     def on_rejected(self, sender: str, message: BallotRejected) -> None:
-        """Note that a voter has promised a higher ballot, and follow it once more voters say so than may lie."""
+        """Note that a voter has promised a higher ballot, and follow it once more than `view.tolerated` have."""
         if self.proposer is None or not 0 <= message.ballot < MAX_BALLOTS or self.view.member(sender) is None:
             return
         # Removed voters may have elected a leader of which only members without a vote know.

@@ -56,7 +56,10 @@ class RouteTable:
     """Routes of many microbatches as they are sent: with numbers of members instead of peer ids, which are long.
 
     Each row has slot, ballot and number of the plan that chose the route, the origin, and the replica of each stage.
-    The route's `holders` follow, if it has any.
+    The route's `holders` follow, if it has any. With two stages, in which members 0 and 3 compute:
+
+        (7, 0, 1,  0,  0, 3)          slot 7, ballot 0, plan 1; the origin is member 0
+        (7, 0, 2,  0,  0, 4,  1, 4)   a repeat: member 1 has counted it in stage 0, so member 0 only computes it
     """
 
     train: dict[int, tuple[int, ...]] = field(default_factory=dict)

@@ -93,6 +93,10 @@ class ProvenDecision:
 class DecisionProofs:
     """Signs and checks votes, and keeps what others need to check the newest decision.
 
+    Each voter calls `sign`, and the leader joins a quorum's votes with `prove`. A receiver checks the result with
+    `proves`, after `follow` if it has missed changes of view, and keeps it with `learn`. `between` returns what was
+    kept, for a participant that is behind.
+
     Args:
         run_id: votes are valid for one run.
         signatures: of this participant.
@@ -169,7 +173,7 @@ class DecisionProofs:
     def proves_lie(self, leader: str, proof: Equivocation) -> bool:
         """Whether a leader has made two proposals with one ballot.
 
-        In slot 1 a process may have forgotten what an earlier one has proposed.
+        Slot 1 is exempt: a leader that restarts in it may have forgotten what it has proposed.
         """
         first = proof.first
         second = proof.second

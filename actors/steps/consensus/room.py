@@ -1,8 +1,11 @@
 """Whether the messages of a run fit on the wire. Pure functions.
 
-Proposals grow with members and with the microbatches of a step; plans and reports with these microbatches; the roster,
-which travels in pages, with each key that joins. What would make one of them too large is refused before it happens: a
-config at the start, a participant when it asks. A round of local steps ends early if its routes fill their room.
+Proposals grow with the members and with the microbatches of a step, and plans and reports with the microbatches. The
+*roster*, a decision's lists of members and assignments, grows with each key that joins. Whatever would make one of them
+too large is refused beforehand: a config at the start (`can_begin`), and a participant when it asks (`has_room`). A
+round of local steps ends early if the record of who has computed what fills its room (`room_for_work`).
+
+`Size(bytes, entries)` bounds an encoded value. So `Size(3, 1) * n` stands for a list of n integers of 3 bytes each.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 Each field is kept as a list of encoded entries beside its value. So a change encodes and decodes only the entries that
 it touches; the rest is copied and hashed at the speed of memory.
+
+A `Roster` has a `_Column` for each field. Its `data` is msgpack, with the fields sorted by name and empty ones left
+out:
+
+    | ("assignments", 2) | entry | entry | ("members", 2) | entry | entry | ...
+
+A sender calls `change_from`, and a receiver that has the same base calls `changed`. For members (A, B, C) that become
+(A, C, D), the edit is `Edit(dropped=(1,), added={2: D's entry})`. Without the base, `data` and `read` carry it whole.
 """
 
 from __future__ import annotations
@@ -87,6 +95,7 @@ class _Column:
         self.value = value
         self.entries = entries
         self.attributes: dict[str, tuple[Any, ...]] = {}
+        """The cache of `Roster.each`: name of an attribute -> its value for each item."""
         data = self.data()
         self.nbytes = len(data)
         self.digest = blake3(data).digest() if data else b""

@@ -54,8 +54,8 @@ def restored(head: Decision, roster: Roster, reader: DetailsReader | None = None
         head: from `thinned`.
         roster: the one that it names.
         reader: of the message's details.
-        check: compute its digest from its content. Without details that can be left out if a quorum has to have signed
-            the head, because each voter has done it.
+        check: recompute the digest from the content. Pass False only if a quorum's signatures of the head are required,
+            since each voter has then made this check. A head that brings details is always checked.
     """
     assert head.thin is not None
     if head.signed_whole:

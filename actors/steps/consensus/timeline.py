@@ -2,6 +2,9 @@
 
 Later commits may then exist twice, on the abandoned timeline and on the next one. State and messages of an abandoned
 one must not be used any more. PostgreSQL calls the branch after a point-in-time restore a timeline, too.
+
+For example, a run that returns from step 120 to commit 100 has the rollbacks `((120, 100),)`. Its commits up to 100 are
+on timeline 0, and the new commit 101 is on timeline 1.
 """
 
 from __future__ import annotations
