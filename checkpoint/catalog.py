@@ -2,7 +2,7 @@
 
 Resuming, exporting and retention all need to know which checkpoints are usable. A checkpoint can be intact and still
 useless, because the training had diverged. So its loss is also compared with the lowest loss of the older checkpoints
-that have the same data and the same loss settings.
+that have the same data and the same loss settings. After a loss of 2.0, the limit is 1.5 * 2.0 + 1.0 = 4.0.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ def catalog(store: Store, *, deep: bool = False, ids: Sequence[CheckpointId] | N
     # Fingerprint of the data -> the checkpoints that have set a new lowest loss on it, oldest first.
     lows: dict[str, list[tuple[float, Manifest]]] = {}
     previous: Manifest | None = None
+    # Walk from the oldest checkpoint, and judge each against the lows before it. A change of the loss settings forgets
+    # all lows, and a rollback forgets those of the commits that it has undone.
     for id in reversed(checkpoint_ids(store) if ids is None else ids):
         entry = inspect(store, id, deep=deep)
         if entry.manifest is not None:
@@ -73,7 +75,7 @@ def catalog(store: Store, *, deep: bool = False, ids: Sequence[CheckpointId] | N
                 lows.clear()
             previous = entry.manifest
         for earlier in lows.values():
-            while earlier and earlier[-1][1].id.commit > id.commit:  # the run has gone back to before that one
+            while earlier and earlier[-1][1].id.commit > id.commit:  # a rollback has undone this low
                 earlier.pop()
         entries.append(_with_loss_judged(entry, [earlier[-1][1] for earlier in lows.values() if earlier]))
         if (manifest := entry.manifest) is not None and manifest.loss is not None:
@@ -120,6 +122,8 @@ def _with_loss_judged(entry: CatalogEntry, older: Iterable[Manifest]) -> Catalog
     manifest = entry.manifest
     if entry.state is not CheckpointState.GOOD or manifest is None or manifest.loss is None:
         return entry
+    # Two kinds of loss prove nothing: an open run's is reported by strangers, and one that `depends_on_rows` changes
+    # with the data as much as with the parameters.
     if manifest.data_position.get(OPEN) or depends_on_rows(sections_of(manifest.config)):
         return entry
     # Steps with another loss may have raised this one, so nothing before them counts.

@@ -6,6 +6,12 @@ checkpoint is encrypted, and only its trustees together can open it.
 
 Several participants may complete the same checkpoint, also at the same time: each of them writes a manifest of files
 that exist.
+
+The order of calls, with the file that each writes last:
+
+    each writer:     PartWriter.finish -> PartReceipt     stage-0002/p0001-<writer>.index.json
+    once a stage:    finalize_stage    -> StageReceipt    stage-0002/.metadata, unless sealed
+    once:            commit            -> Manifest        manifest.json
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Users set the fields of `CheckpointSettings`. The other classes hold what the driver finds out before the run starts.
 `CheckpointConfig` joins them all, and is what participants receive.
+
+Some fields matter only in a club. Its *host* is the member who owns the run, and its *charter* has its agreed rules. A
+club of labs has several *cuts*, or divisions of the model into stages, and switches to another by starting a new run.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class StartingPoint:
     resumed_losses: list[float] = field(default_factory=list, hash=False)
     """The losses of the last steps before the resumed checkpoint, by which spikes are found."""
     resumed_skips: list[int] = field(default_factory=list, hash=False)
-    """The step and then the samples of each skip that labs have made with earlier cuts."""
+    """The skips of samples that a club's labs have made in earlier cuts, flattened: [step, samples, step, ...]."""
     is_restart: bool = False
     """Whether the run has started again, on other nodes or without a checkpoint in another cut. Its report goes on."""
 
@@ -123,12 +126,12 @@ class CommandFacts:
     """What the run's command has asked for, so that the same command can be repeated after an interruption."""
 
     named: list[str] = field(default_factory=list, hash=False)
-    """The settings that a command with `resume` has named. The others change with each checkpoint that it finds."""
+    """The settings that a command with `resume` has named. The rest come from whichever checkpoint it resumes."""
     keeps_data: bool = False
     """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
     applied_choice: str = ""
-    """How the command goes back or skips. A repeated one finds this in the newest checkpoint, and does not do so
-    again."""
+    """The command's request to go back to a commit or to skip steps, as shell arguments. A repeated command finds this
+    text in the newest checkpoint, and so does not go back or skip again."""
     has_former_defaults: bool = False
     """Whether the stored training was begun with other defaults than the present ones, which it keeps."""
     unset: list[str] = field(default_factory=list, hash=False)
@@ -136,12 +139,20 @@ class CommandFacts:
     from_model: list[str] | None = field(default=None, hash=False)
     """The settings that the command leaves to the model's config.json, where a resume reads them again, if known."""
     full_layout: dict[str, Any] = field(default_factory=dict, hash=False)
-    """While too few nodes make the run use fewer stages: the settings of `layout` to which it returns."""
+    """The settings of `layout` to which the run returns, while a lack of nodes makes it use fewer stages."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StoreFacts:
-    """Who holds the checkpoints, and which ones this run may delete. A store can have those of several runs."""
+    """Where the checkpoints are stored, and which ones this run may delete. A store can have those of several runs.
+
+    There are three kinds of store:
+
+    - Shared (`keepers` is 0): all participants write to the folder or bucket `url`.
+    - On Ray's nodes (`keepers` and `copies`): participants write to their nodes' disks, and the driver's folder is
+      filled from those.
+    - At the sites (only `keepers`, as in a club): the members' own folders are the whole store.
+    """
 
     is_own_folder: bool = False
     """Whether `url` is the folder that the run has chosen for itself."""
@@ -199,9 +210,9 @@ class SealFacts:
     club: str = ""
     """The hash of a club's first charter, which approvals name."""
     admission: Literal["host", "trustees"] = "host"
-    """Who decides in a club that a machine gets trained weights, by its charter. With `trustees`, at least as many of
-    them as open a checkpoint, so the host cannot collect stages under false names. With `host`, her ticket is enough,
-    as in any other run."""
+    """Who decides in a club that a machine gets trained weights. With `trustees`, as many must agree as are needed to
+    open a checkpoint, so the host cannot collect stages under false names. With `host`, the host's ticket is enough, as
+    in any other run."""
     admitted: list[str] = field(default_factory=list)
     """The machines that the club's charter admits: a code, a first layer, and one past the last."""
     earlier_owners: list[str] = field(default_factory=list, hash=False)

@@ -5,6 +5,11 @@ participant's ranks, and writing them side by side avoids gathering them in one 
 
 The part has one index and one key for each layer, as if one process had written it. The ranks first count their files,
 so that each knows its numbers: the nonce of an encrypted (sealed) block contains the number of its file.
+
+Each line is one `Ranks.agree`, in which all ranks work and then rank 0 decides:
+
+    count -> allot          ranks with 2 and 3 files get the numbers 0-1 and 2-4, and any keys
+    write -> write_index    rank 0 joins the ranks' indexes into the part's
 """
 
 from __future__ import annotations
@@ -62,8 +67,7 @@ def write_part_jointly(
         open_store: returns the store to write to.
         place: the part to write.
         own: this rank's slices; see `own_of_part`. They are removed as they are written, so that their memory becomes
-            free. Whoever
-            gives the part up may remove the rest, in any thread.
+            free. Whoever gives the part up may remove the rest, in any thread.
         seal: for whom the part is encrypted; None for a plain one.
         sizes: sizes of files, entries and blocks.
         is_given_up: asked before each slice, and after each file.

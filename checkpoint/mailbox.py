@@ -18,6 +18,9 @@ On the members' disks, two kinds of names mark mail that is deleted again:
 
 e<entry>-...    it matters until the club's log has gone past this entry
 ask-<code>-...  a participant's request or an answer to it. It matters while the asker has `wishes/ask-<code>`
+
+For example, `e0000000012-...` may go once the log has reached entry 13. `until` makes such a prefix, and `is_past`
+tests both kinds.
 """
 
 from __future__ import annotations
@@ -65,7 +68,11 @@ def reached_entry(paths: Iterable[str]) -> int:
 
 
 def is_past(path: str, entry: int, asking: Container[str] | None = None) -> bool:
-    """Whether mail matters no more, given the log's entry and, if they are known, the wishes of all who are present."""
+    """Whether a mail file is no longer needed. A file without one of the two prefixes is needed for ever.
+
+    `entry` is the entry that the club's log has reached. `asking` has the paths of all present members' wishes. If it
+    is None, `ask-` mail counts as needed.
+    """
     match = _PASSING.match(path.rpartition("/")[2])
     if match is None:
         return False

@@ -46,6 +46,7 @@ class WriteSizes:
 class PartWriter:
     """Writes one part of a stage: call `add` for each tensor, then `finish`, or `abort`.
 
+    Ranks that write a part together call `add_file` and `finish_files` instead, and one of them then `write_index`.
     Calls may come from different threads, but not at the same time.
 
     Args:

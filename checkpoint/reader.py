@@ -6,6 +6,13 @@ blocks are encrypted, with one key for each layer.
 
 Nothing is unpickled. A slice may be spread over any number of entries, files, parts and stages, so each layout can read
 the checkpoints of every other layout.
+
+For example, a slice that spans two stored entries has two sources, and one range covers both:
+
+    entries:  | rows 0-99 of a tensor      | rows 100-199               |
+    sources:                  | rows 60-99 | rows 100-139 |
+    blocks:   | 0       | 1       | 2       | 3       | 4       | 5     |
+    range:              | blocks 1 to 4                         |
 """
 
 from __future__ import annotations
@@ -135,6 +142,7 @@ class Reader:
                     common = source.rows.overlap(piece)
                     assert common is not None
                     target = narrow(values, piece, common)
+                    # Read straight into the result if all of the stored rows are wanted. Otherwise cut a copy.
                     if source.rows == common and target.is_contiguous():
                         _fill(target, blocks, source)
                     else:
@@ -268,6 +276,7 @@ class ReadAhead:
         self._order = [ranges[number] for number in dict.fromkeys(uses)]
         """The ranges in the order in which they are first needed."""
         self._at = _by_block(self._order)
+        """(Id of an index, file, block) -> the position in `_order` of the range that has this block."""
         self._uses = Counter(number for source in sources for number in self._ranges_of(source))
         """For each range, the sources that have yet to read it."""
         self._requested = 0

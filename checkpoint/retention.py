@@ -85,6 +85,7 @@ def outdated(found: Sequence[CatalogEntry], policy: RetentionPolicy, now: float)
     if not good:
         return []
     keep = {entry.id for entry in good[: max(1, policy.keep_last)]}
+    # Each of these manifests names the checkpoint with the lowest validation loss so far, which stays too.
     named = [entry.manifest.best for entry in good if entry.id in keep and entry.manifest is not None]
     keep |= {best.checkpoint for best in named if best is not None and best.checkpoint is not None}
     for entry in good:
@@ -146,13 +147,15 @@ def clean_up_run(
         run: its id.
         now: seconds since 1970.
         busy: checkpoints that stay in any case.
-        named: sealed (encrypted) checkpoints that are known to be the run's, the newest last. Forged ones must not
-            displace them.
+        named: sealed (encrypted) checkpoints that are known to be the run's, the newest last. The last `keep_last`
+            stay, so that newer checkpoints which somebody has forged in the store cannot get them deleted.
     """
     policy = RetentionPolicy.of(rules)
     entries = recent_catalog(store, policy)
     manifests = [entry.manifest for entry in entries if entry.manifest]
     waiting = spared_for_evaluation(store, entries, rules)
+    # Never deleted: busy and pinned checkpoints, those that are not this run's to delete, and sealed ones whose export
+    # waits for the trustees.
     spared = {*busy, *rules.pinned_ids, *(manifest.id for manifest in manifests if not rules.may_delete(manifest, run))}
     if any(manifest.seal for manifest in manifests):
         spared |= awaiting_consent(store)

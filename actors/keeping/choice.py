@@ -7,6 +7,15 @@ A *part* is an index with its data files, which one writer saved for a stage. It
 have it, each of another *person* (owner, or disk). A checkpoint is *complete* once it has a manifest, and *whole* while
 the present members have all its files. A *wish* is a marker file that says what a member needs, and *mail* is a club's
 key requests, answers and log (`listing.Kind`).
+
+A member fetches all small files of the checkpoints that are still *live* (`live_checkpoints`), but data files only in
+four cases:
+
+- It has to load their stage (`RunState.needed`), or has wished for the whole checkpoint.
+- It is their keeper, and the checkpoint has no manifest yet. That is the ordinary case.
+- It is their keeper in a *repair*, which replaces keepers that have been away for long or are leaving. Only the newest,
+  the newest whole, the best and the pinned checkpoints are repaired.
+- Its own copy is damaged.
 """
 
 from __future__ import annotations
@@ -74,6 +83,7 @@ class Disk:
     files: Files = field(default_factory=dict)
     is_full: bool = False
     is_guest: bool = True
+    """Whether it has joined with a ticket. `Keeper` takes no tokenizer files from such a member."""
 
     @property
     def is_leaving(self) -> bool:
@@ -121,7 +131,7 @@ class RunState:
     """What the step protocol knows of checkpoints. Listings alone never make a member delete one."""
 
     newest: CheckpointId | None = None
-    """The newest checkpoint that the run has named."""
+    """The newest checkpoint that the step protocol knows of, as opposed to one that is only in a listing."""
     may_exist: Callable[[CheckpointId], bool] = lambda id: True
     """Returns whether a checkpoint may exist; False for a commit that the run has not reached, or has given up."""
     needed: Collection[tuple[CheckpointId, int]] = ()
@@ -170,11 +180,12 @@ def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointCo
     """
     complete = {id for id in checkpoints_with(Kind.MANIFEST, disks) if run.may_exist(id)}
     begun = {id for id in checkpoints_with(Kind.INDEX, disks) if run.may_exist(id)}
+    # `settled` are the complete checkpoints up to `run.newest`, and `later` all that were begun after those.
     settled = sorted(id for id in complete if run.newest is not None and id <= run.newest)
     later = sorted(id for id in begun | complete if not settled or id > settled[-1])
     keep_every = 0 if rules.keep_hours else rules.keep_every_n
     return {
-        *settled[-rules.keep_last :],  # `settled`: complete, and not newer than the one that the run has named
+        *settled[-rules.keep_last :],
         *(id for id in settled if run.whole is None or id >= run.whole),
         *(id for id in settled if keep_every and id.commit % keep_every == 0),
         *(id for id in settled if id.commit in run.wanted_commits),
@@ -279,8 +290,8 @@ def wanted_files(
     repairs = repairs or any(disk.is_leaving for disk in disks.values())
     repaired = {run.newest, run.whole, run.best, *rules.pinned_ids} if repairs else set()
     # No data of a complete checkpoint is fetched, unless it is wished for, needed, under repair or damaged.
-    settled = set() if run.damaged else complete - wished - repaired - {id for id, _ in run.needed}
-    parts = _parts_of(live - settled, disks.values())
+    at_rest = set() if run.damaged else complete - wished - repaired - {id for id, _ in run.needed}
+    parts = _parts_of(live - at_rest, disks.values())
     # First the parts that this member will load, then those that it should keep (newest first), then damaged ones.
     needed = [part for part in parts if part.checkpoint in wished or (part.checkpoint, part.stage) in run.needed]
     spreading = [part for part in parts if part.checkpoint not in complete or part.checkpoint in repaired]

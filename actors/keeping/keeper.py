@@ -6,6 +6,16 @@ crash the copying simply goes on.
 What a member has is described by *listings*: a root listing with the hash of each folder's listing, which has the
 hashes of the files (`listing.py`). Listings and files are both downloaded by hash, in chunks, from any *provider* that
 has them. A `Blob` is such a hash with its size. `choice.py` decides which files to fetch.
+
+How a new file gets from member A to member B:
+
+1. A's `Scanned` has the file, so A sends `FilesKept`, with the hash of its new root listing, to all peers.
+2. B downloads that root, and then the folder listings that it lacks (`_read_listings`). It updates `disks`.
+3. `_plan` finds the file among B's `wanted_files`. B sends `ChunkRequest`s, and A answers each with `SendChunk`.
+4. `_finish` checks the hash, and emits `StoreFile`. B's next `Scanned` has the file, and B announces it in turn.
+
+The members are a club's machines, or the participants on a Ray cluster's nodes (`rules.is_on_nodes`). On nodes, a lost
+keeper is replaced much sooner, and participants that share a disk count as one keeper.
 """
 
 from __future__ import annotations
@@ -99,6 +109,7 @@ class Keeper:
         self._unread: set[str] = set()
         """The peers whose newest announcement is not in `disks` yet."""
         self._own: FilesKept | None = None
+        """This member's newest announcement; None before the first scan."""
         self._sources: dict[bytes, bytes] = {}
         """The content of this member's current and previous listings, by hash, for peers that request them."""
         self._paths: dict[bytes, str] | None = None
@@ -106,6 +117,7 @@ class Keeper:
         self._lister = Listings()
         self._own_listings: dict[Blob, bytes] = {}
         self._listings: dict[Blob, Files] = {}
+        """The parsed listings, of any member, that announcements refer to."""
         self._read: dict[str, dict[Blob, Files]] = {}
         """The listings from which each peer's entry in `disks` was made."""
         self._downloads: dict[bytes, tuple[Download, str]] = {}
@@ -227,6 +239,7 @@ class Keeper:
             self._read_listings(now, peer)
         if only_listings_changed and unread <= self._unread:
             return  # no peer's files are known better than before, and going through all of them is costly
+        # The lowest `Kind` of which a file is still missing and on offer. `wanted_files` yields the kinds in order.
         earliest_kind = Kind.DATA
         started = {path for _, path in self._downloads.values() if path} | self._writing.keys()
         data_count = sum(path.endswith(".distcp") or path.startswith(TEXTS) for path in started)

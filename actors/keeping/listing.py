@@ -5,6 +5,10 @@ sizes. `Keeper` builds its own with `Listings`, and parses its peers' with `read
 
 A member announces the hash of its root listing. The root names each folder's listing by its hash, and those name the
 files by theirs. All three are fetched by hash, so a folder that is the same at two members costs nothing.
+
+    FilesKept:       Blob of the root listing
+    root listing:    {"t0000-c0000000120": Blob, "t0000-c0000000120/stage-0002": Blob, ...}
+    folder listing:  {"t0000-c0000000120/stage-0002/p0001-ada.index.json": Blob, ...}
 """
 
 from __future__ import annotations
@@ -55,9 +59,10 @@ Files = Mapping[str, Blob]
 
 
 class Snapshot(dict[str, Blob]):
-    """A folder's files at one moment. Nobody changes it.
+    """An unchanging copy of a folder's list of files at one moment. It is not the snapshot of a stage.
 
-    It knows how it differs from the one before: an old club has thousands of files, and a few change at a time.
+    `changed` has the paths that differ from the previous copy, so that nobody compares an old club's thousands of
+    files.
 
     Args:
         files: the present ones, which are copied.
@@ -125,6 +130,15 @@ class Place(NamedTuple):
 _NAME = r"\w[\w.-]{0,199}"
 _ID = r"(?P<id>t\d{4}-c\d{10})"
 _PART = rf"(?P<part>{_ID}/stage-(?P<stage>\d{{4}})/p\d{{4}}-[\w-]{{1,64}})"
+# One example of each kind:
+#   DATA       t0000-c0000000120/stage-0002/p0001-ada-00000.distcp
+#   INDEX      t0000-c0000000120/stage-0002/p0001-ada.index.json
+#   MANIFEST   t0000-c0000000120/manifest.json
+#   RECORD     t0000-c0000000120/proof-<name>
+#   MAIL       trust/requests/<name>
+#   TOKENIZER  tokenizer.json
+#   WISH       wishes/t0000-c0000000120
+#   TEXT       texts/<hash of the bundle>/<hash of the chunk>
 _PATHS = {
     Kind.DATA: rf"{_PART}-\d{{5}}\.distcp",
     Kind.INDEX: rf"{_PART}\.index\.json",

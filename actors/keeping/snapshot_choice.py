@@ -9,6 +9,12 @@ A run can only return to a commit of which every stage has a snapshot. So all st
 - The *safe* commit is the newest one that has reached the keepers of all stages. Nobody deletes it.
 - The *target* is the oldest later commit that all stages have written. The keepers copy it, and it then is the safe
   one. Taking the oldest keeps all stages on one commit, also if snapshots are written faster than they are copied.
+
+For example, commit 10 is safe, stage 0 has written 20 and 30, and stage 1 only 20. The target is then 20.
+
+One situation is exceptional. A stage is *ending* if all its replicas are leaving, as after a preemption warning. Its
+newest snapshot is then copied first, without waiting for the other stages, and joiners may keep it too. `warned` is the
+newest commit that an ending stage has saved, and is passed on to the step protocol in `KnownCopies`.
 """
 
 from __future__ import annotations
@@ -173,8 +179,8 @@ class SnapshotSpread:
 
     def nodes_with(self, stage: int, place: Place) -> set[str]:
         """Return the nodes that have a snapshot, and stay."""
-        holders = (self._disks[peer] for peer in self._files[stage].get(place, ()))
-        return {disk.node for disk in holders if not disk.is_leaving}
+        with_file = (self._disks[peer] for peer in self._files[stage].get(place, ()))
+        return {disk.node for disk in with_file if not disk.is_leaving}
 
     def has_keeper_beside(self, stage: int, node: str) -> bool:
         """Whether another node than this one keeps a stage's snapshots."""
@@ -228,7 +234,7 @@ class SnapshotSpread:
         kept = {file for file in current if file.place in (self.safe, self.target)}
         for stage in {file.stage for file in current}:
             later = [file for file in current if file.stage == stage and file.place > self.safe]
-            # A stage with a slow disk may still be writing the one before the newest.
+            # Keep two of the own stage, since a stage with a slow disk may still be writing the one before the newest.
             kept.update(later[-2:] if stage == own_stage or self.safe == NO_PLACE else later[-1:])
         # Keep older snapshots of the own stage too, since replicas that disagree go back to them. A large stage does so
         # only if the disk holds no copies of other stages, which matter more.

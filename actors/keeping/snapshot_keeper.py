@@ -37,6 +37,7 @@ class OwnState:
     timeline: int = 0
     step: int = -1
     held_commit: int = -1
+    """The commit of the parameters in its shards' memory."""
     needs_copy: bool = False
     """Whether its shards lack the state of the step, and no other replica can provide it."""
     saving: Collection[Place] = ()
@@ -134,6 +135,7 @@ class SnapshotKeeper:
             snapshots=tuple(sorted(files)),
             unusable=tuple(self._unusable),
         )
+        # Only a member that has heard from all its peers may conclude that a commit has become safe.
         is_complete = state.is_member and self.peers <= self._announced.keys()
         disks = self._announced | {self._me: own}
         spread = self.spread = SnapshotSpread(disks, self._stage_bytes, self._is_current, is_complete=is_complete)

@@ -6,6 +6,12 @@ the index to fetch and verify only the blocks that it needs.
 An entry is one slice as written by `torch.save`, the format of torch.distributed.checkpoint. `payload` is the position
 of the slice's values in it (C order, little-endian), so a reader needs neither torch.load nor the whole entry.
 In a sealed (encrypted) part an entry is only the values, and positions count the decrypted bytes of the file.
+
+Blocks are cut without regard to entries. A plain data file:
+
+    | zip header | values | zip trailer | zip header | values | zip trailer |
+    ^ offset     ^ payload              ^ offset + length, where the next entry begins
+    | block 0         | block 1         | block 2         | block 3         |
 """
 
 from __future__ import annotations

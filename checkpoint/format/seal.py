@@ -26,23 +26,25 @@ TAG_BYTES = 16
 SEALED_SHARE_BYTES = 64
 KEY_NAME = re.compile(rf"[{NAME_CHARACTERS}-]{{1,32}}")
 PUBLIC_KEY = re.compile(rf"({KEY_NAME.pattern})\.tk1([a-z2-7]{{109}})")
-"""A name, and the keys with a checksum."""
+"""A name, and the keys with a checksum in base 32: `ada.tk1<109 characters>`."""
 OWNER = "owner"
 """Name of the user's own key, by which trustees know the runs of this user."""
 SEALED_FILE = re.compile(r"-[0-9a-f]{8}-[0-9]{5}\.distcp$")
-"""How the name of a sealed data file ends."""
+"""How the name of a sealed data file ends: the attempt and the file's number, as in `-3fa9c2d1-00000.distcp`."""
 _PLACE = re.compile(
     r"(?:model|optimizer\.\w+)\.(?:(?:layers|before|after)\.(?P<block>\d+)|(?P<first>embed(?:ding)?)|norm|head)(?:\..*)?"
 )
+"""Finds a tensor's layer in its name: `model.embedding.weight`, `optimizer.exp_avg.layers.3.ffn.up.weight`."""
 _CODEC_END = re.compile(r"(?:model|optimizer\.\w+)\.boundaries\.(?P<block>\d+)\.(?P<side>sender|receiver)\..*")
-"""A custom codec's parameter at the boundary after a block."""
+"""A custom codec's parameter at the boundary after a block: `model.boundaries.3.sender.weight`."""
 
 
 @dataclass(frozen=True)
 class SealTerms:
     """The terms that say for whom a checkpoint is sealed.
 
-    Each share is bound to all of them, so a manifest cannot lie about them.
+    Each key share is bound to all these terms, so a manifest cannot lie about them. In `layer_shares` and `max_share`,
+    a share is not a piece of a key, but a fraction of the model.
     """
 
     owner: str

@@ -141,6 +141,11 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
     Both AdamW moments of a row are in the same part. With local steps each writer has its own moments, and one writer's
     first moment divided by another's second can be huge: the second is 0 for the embedding of a token that its writer
     has never seen. A custom inner optimizer's state of a parameter is not divided at all.
+
+    For example, two parts of 40 bytes meet at byte 20:
+
+        inventory:  | tensor A: 6 rows of 4 bytes | tensor B: 2 rows of 8 bytes |
+        parts:      | part 0: rows 0 to 4 of A | part 1: row 5 of A, all of B   |
     """
     slices = [TensorSlice.of(piece) for piece in inventory]
     total = sum(piece.nbytes for piece in slices)

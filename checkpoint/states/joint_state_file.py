@@ -5,6 +5,12 @@ creates the file, all ranks write their values at the right offsets, and rank 0 
 
 A rank hashes the blocks that it fills alone while it writes them. A block that has values of several ranks is read back
 afterwards, by the rank whose values begin it.
+
+    values:  | tensor 0, rank 0 | tensor 0, rank 1 | tensor 1, rank 0 | ... | index
+    blocks:  | 0         | 1         | 2         | 3         | ...
+
+Here, rank 0 hashes block 0 as it writes, and reads block 1 back. There are three `Ranks.agree` in a row: create the
+file; write and check the total size; hash the shared blocks and append the index.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A snapshot is a whole state (`.state`), or the average of one round of local steps (`.round`) on top of an earlier
 snapshot. A *chain* is a whole state followed by the rounds that lead from it to a snapshot. Loading that snapshot needs
 every file of its chain.
+
+    stage-2-timeline-0-commit-100.state                the snapshot of commit 100
+    stage-2-timeline-0-commit-110-after-0-100.round    with the file above, that of commit 110
+    stage-2-timeline-0-commit-120-after-0-110.round    with both, that of commit 120
 """
 
 from __future__ import annotations
@@ -117,7 +121,7 @@ class SnapshotFolder:
         files = [*self._found().items(), *((place, path) for place, _, path in self._rounds())]
         chains = self._chains()
         needed = {path for place in sorted(chains)[-MAX_SNAPSHOTS:] for path in chains[place]}
-        newest = sorted({place for place, _ in files})[-MAX_SNAPSHOTS:]  # their state may still be being written
+        newest = sorted({place for place, _ in files})[-MAX_SNAPSHOTS:]  # their chain may not be whole yet
         for place, old in files:
             if old not in needed and place not in newest:
                 old.unlink(missing_ok=True)

@@ -1,7 +1,12 @@
-"""Writes a copy of a state file whose chunks arrive in any order, and verifies it without reading it again.
+"""Writes a copy of a state file whose chunks arrive in any order, and verifies it without reading it all again.
 
 The file's index has a hash for each block of values, and a chunk is exactly one block. So each chunk is hashed as it is
 written, and `wrong_chunks` compares these hashes with the index once that has arrived too.
+
+    file:    | values                      | index | footer |
+    chunks:  | 0       | 1       | 2          | 3           |
+
+Chunk 2 also has the start of the index, so its values are read back and hashed alone.
 """
 
 from __future__ import annotations

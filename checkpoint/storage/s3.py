@@ -63,6 +63,7 @@ class S3Service:
             return
         if named.endpoint:
             os.environ.setdefault("AWS_ENDPOINT_URL_S3", named.endpoint)
+        # Take the run's region if this machine has none, or if its own belongs to another endpoint (Amazon's).
         if named.region and (not own.region or named.endpoint != own.endpoint):
             os.environ["AWS_DEFAULT_REGION"] = named.region
 

@@ -148,7 +148,10 @@ class Store:
             raise FileNotFoundError(path) from None
 
     def fetch(self, path: str, start: int | None = None, stop: int | None = None) -> bytes:
-        """Return a file or a range of it with one request, as the store answers. Raises like `read`."""
+        """Return a file or a range of it with one request. Raises like `read`.
+
+        Unlike `read`, the bounds are optional, and go to the file system's `cat_file` unchecked.
+        """
         full = self._full(path) if self._root or self._local else path
         try:
             return bytes(self._repeat(f"reading {path}", lambda: self._fs.cat_file(full, start=start, end=stop)))

@@ -11,15 +11,17 @@ import re
 from urllib.parse import unquote
 
 _VARIABLE = re.compile(r"\$(?:env:)?([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}|\$\(([A-Za-z_]\w*)\)")
+"""`$HOME`, `$env:HOME`, `${HOME}` or `$(HOME)`."""
 _WINDOWS_VARIABLE = re.compile(r"%([A-Za-z_]\w+)%")
 _DRIVE = re.compile(r"(?:file:/*)?([A-Za-z]):(?:[\\/]|$)(.*)", re.DOTALL)
+"""A Windows path with a drive, such as `C:/data` or `file:///C:/data`, also with backslashes."""
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a\u300c\u300d"
 _NEARLY_URL = re.compile(
     r"\s*(s3a?|gs|gcs|az|abfss?|r2|https?|s?ftp|ssh|hdfs|(?:hf|memory)(?=[:;]?[/\\]))"
     r"(?:\s*[:;\uff1a](?!:)\s*[/\\]{0,2}|::/+|/:/*|//:?)(.*)",
     re.IGNORECASE | re.DOTALL,
 )
-"""A URL of a usual kind, whatever has become of its `://`."""
+"""A URL with a usual scheme, also if its `://` is mistyped: `s3:/bucket`, `S3;//bucket`, `https//host`."""
 _FILE_URL = re.compile(r"file://(?P<host>[^/]*)(?P<path>.*)", re.IGNORECASE | re.DOTALL)
 
 
@@ -110,6 +112,7 @@ def _check_slips(text: str, what: str) -> None:
         is_folder_name = text[0] in _QUOTES and os.path.lexists(text.partition("/")[0])
         if not is_folder_name:  # the name of an existing folder may begin with a quotation mark
             raise UnusableFolderError(f"{what}={_shown(text)} has quotation marks in its value. Write {_shown(bare)}.")
+    # `file:/data`, `file//data` or `file;//data`, but neither a correct `file:///data` nor a Windows drive.
     if file := re.fullmatch(r"file(?::/|//+|;/+)(?![/]|[A-Za-z]:)(.*)", text):
         raise UnusableFolderError(f"{what}={_shown(text)} looks like a mistyped URL. Write /{_shown(file[1])}.")
     if (url := _NEARLY_URL.fullmatch(text)) and text != (meant := f"{url[1].lower()}://{url[2]}"):
@@ -117,7 +120,10 @@ def _check_slips(text: str, what: str) -> None:
 
 
 def _exists(text: str) -> bool:
-    """Whether the part of a path that looks like a variable or like Windows is a name on this machine."""
+    """Whether a path is meant literally: it has none of `$`, `%`, `:` and backslash, or exists up to the last of them.
+
+    For `data/$old/x`, that tests whether there is a folder `data/$old`.
+    """
     ends = [match.end() for match in re.finditer(r"[^/]*[$%\\:][^/]*", text)]
     return not ends or os.path.lexists(os.path.expanduser(text[: ends[-1]]))
 
