@@ -4,6 +4,17 @@ Tessera's `Driver` sets environment variables, signal handlers and file descript
 In a process of its own, none of that reaches the caller, who may use Ray or have a package called `checkpoint`.
 
 The two exchange lines of JSON over a socket. If it closes, because the caller has died, the run stops.
+
+The child sends, by the message's key:
+
+    text, warning              output to print, or a warning to issue
+    callbacks                  the names in `telemetry.callbacks`, to be made in this process
+    step, event, checkpoint    news for the callbacks; `result` is the last of a run
+    save_s                     after `stop`: the time that its last checkpoint may take
+    value, error               the final answer
+    starts_again               the final answer of `host` if the club goes on with another run
+
+The caller sends only the bare words `stop` and `continue`. The latter answers a step that has `waits`.
 """
 
 from __future__ import annotations

@@ -72,6 +72,7 @@ def check_run(command: str, config: RunConfig) -> None:
     if config.site.trains:
         for note in unused_in_config(config):
             sys.stderr.write(f"tessera: warning: {note.sentence}.\n")
+    # `starts_all`: this site launches all first participants, so it has not joined with a ticket or an invitation.
     if config.site.trains and config.site.starts_all:
         check_has_corpus(config, is_invited=False)
     for name in config.telemetry.callbacks:

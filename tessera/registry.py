@@ -112,7 +112,12 @@ def named_callback(name: str) -> object:
 
 
 def hand_over(folder: Path) -> dict[str, str]:
-    """Write all parts but callbacks into a private folder; return the variables that lead other processes there."""
+    """Write all parts but callbacks into a private folder; return the variables that lead other processes there.
+
+    Callbacks run in this process. The folder gets a pickle for each other part, and `parts.json`:
+
+        {"parts": {"loss focal": {"module": "__main__", "file": "0.pickle", "hash": ...}}, "path": [...]}
+    """
     listed = {}
     for number, ((kind, name), part) in enumerate(list(_parts.items())):
         if kind != "callback":
@@ -142,7 +147,10 @@ def _origin(part: Callable[..., Any]) -> tuple[str, str]:
 
 
 def _own_hash(kind: str, part: Callable[..., Any]) -> str:
-    """Hash the definition of a part that cannot be imported by name. For others, return "": their package's counts."""
+    """Return the hash of the definition of a part that cannot be imported by name, such as a script's or a lambda.
+
+    Return "" for an importable part, which `sharding.parts.source_hash` hashes from its source files instead.
+    """
     if kind == "source":  # no run compares its hash: the data have a fingerprint
         return "none"
     module, attribute = _origin(part)
@@ -201,6 +209,7 @@ def _pickled(part: object, copied: ModuleType | None, pickler: Any, *, keeps_fil
         def reducer_override(self, value: object) -> Any:
             if not isinstance(value, CodeType):
                 return super().reducer_override(value)
+            # cloudpickle has put a placeholder where the code's file name was. Put the name back.
             make, arguments = self.dispatch_table[CodeType](value)
             return make, tuple(value.co_filename if item == "<dynamic-code>" else item for item in arguments)
 

@@ -96,9 +96,11 @@ def run_command(
         console.print("stopped by a signal")
         raise
     except AlreadyFinishedError as error:
+        # A finished training is an error, unless the command is one that a scheduler may repeat: a Slurm job, or one
+        # with both `checkpoint.resume` and `checkpoint.url`.
         if not (config.checkpoint.resume and config.checkpoint.url) and config.ray.address != SLURM:
             raise
-        # A scheduler repeats the command, and the run may have finished between two attempts.
+        # The run may have finished between two of the scheduler's attempts.
         console.print(f"There is nothing left to train. {error}")
         return 0
     return job_exit_code(code, run_continues=watcher.telemetry is not None and watcher.telemetry.run_continues)

@@ -5,6 +5,10 @@ gets a process of its own. That process can reach the run's cluster, or that of 
 has called Tessera's API. It writes the source's rows to a file (see `sources.py`), and answers with the path.
 
     python -m tessera.source_process FOLDER
+
+FOLDER has the pickled `request`, and gets the pickled `answer`. One case needs no such process: `train` without a named
+cluster or a connected program. The source then runs in the driver, whose run uses the cluster that the source has
+reached.
 """
 
 from __future__ import annotations

@@ -39,6 +39,9 @@ OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 
 class Watcher:
     """A telemetry sink that feeds a run's callbacks, and builds its result.
 
+    Beside the `Result`, commands read its attributes. `worker.py` reads `trains` to choose how to stop the run. A site
+    that has joined a run reads `damaged`, `failure` and `is_handed_over` to decide what follows that run's end.
+
     Args:
         callbacks: those to call in this process.
         forward: also gets every step, event, checkpoint and result, to pass them to another process's callbacks.
@@ -54,7 +57,7 @@ class Watcher:
         self._outcome = ""
         self._padding_share = 0.0
         self.trains = False
-        """Whether a step was committed. From then on, the run soon follows `stop`."""
+        """Whether a step was committed. From then on, the run soon obeys `stop`."""
         self.has_advanced = False
         """Whether it has seen a second commit. The first may be one that a restarted participant has read from disk."""
         self._first_slot: int | None = None
@@ -63,7 +66,7 @@ class Watcher:
         self.damaged = ""
         """The folder of a checkpoint that the run could not use."""
         self.is_handed_over = False
-        """Whether another lab has ended the run, so that the training can go on with another split into stages."""
+        """Whether a lab of a club has ended the run by leaving, so that the others can go on with other stages."""
         self.also_watch: Callable[[RunConfig, Path, Telemetry], None] | None = None
         """Called after `watch` with the same arguments, so that a command can add an output of its own."""
 

@@ -2,7 +2,7 @@
 
 `child_process.py` starts it with a request file that names one *job* and its arguments. While the job runs, output,
 steps and events go to the caller as lines of JSON. The last message has the job's value or its error. The caller sends
-only `stop` and `continue`.
+only `stop` and `continue`. `child_process.py` lists the messages.
 
     python -m tessera.worker SOCKET REQUEST
 """
@@ -324,6 +324,7 @@ def main() -> None:
     except KeyboardInterrupt:
         caller.answer(error="RunError", message="The run was stopped before it began.", traceback="")
     except Exception as error:
+        # `problem` words an error that the user can fix, and returns None for any other.
         sentence = str(error) if isinstance(error, RunError) else problem(error)
         kind = "ConfigError" if isinstance(error, ValueError) else "RunError"
         kind = "CheckpointError" if job in ("export", "generate") else kind

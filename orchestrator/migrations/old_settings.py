@@ -2,6 +2,10 @@
 
 `loading.load` makes one `OldSettings` for each config. It passes each source through `renamed` and the merged settings
 through `with_new_values`, and then prints the single `warning`.
+
+A *source* is one origin of settings, such as the file or the command line. For example, `model.width=256` becomes
+`model.hidden_size=256`. Values are translated only if the config `is_old`, except for a -1 that meant no commit or
+timeline, and the codec's ratio of a model with `model.subspace` (see `subspace.py`).
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.migrations.subspace import SUBSPACE, has_subspace, sending_all_channels
 
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\{oc\.select:))[\w.]+(?=[},])")
+"""The key in a reference to another setting: `model.width` in `${model.width}` or `${oc.select:model.width,64}`."""
 
 
 class OldSettings:
@@ -75,9 +80,8 @@ class OldSettings:
             change("layout.max_model_share", 1)
         if _number(settings.get("train.validation_microbatches")) == 0:
             change("train.validation_microbatches", 0, "train.validate_every")
-        if (
-            _number(settings.get("data.vocab_size")) < 257 and settings.get("data.tokenizer") != "bpe"
-        ):  # it has no effect
+        # Without `bpe`, the size has no effect, so it may be raised into today's range.
+        if _number(settings.get("data.vocab_size")) < 257 and settings.get("data.tokenizer") != "bpe":
             change("data.vocab_size", 257)
         if "emulate.allow" not in settings and any(_is_emulated(key, value) for key, value in settings.items()):
             settings["emulate.allow"] = True

@@ -2,6 +2,10 @@
 
 Releases up to 0.12.0 left defaults out of tickets, notices and ledgers, and none has the settings that came after it.
 `omitted_settings.yaml` has the meaning of each omission.
+
+Its entries never change, and serve both directions. It has `model.lora_rank: 0`, so `completed` adds that value to
+stored settings without it, and `as_hashed` drops it before hashing. A new setting therefore changes no existing run's
+hash. A *notice* is the description of a club's run that its members receive.
 """
 
 from __future__ import annotations
@@ -84,9 +88,9 @@ def completed_sections(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dic
 
 
 def former_data_defaults(asked: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults of a host's data, given the club's first settings, if a release up to 0.12.0 has begun it.
+    """Return the old defaults of `data` for the host of a club that a release up to 0.12.0 has begun; else nothing.
 
-    Those have none about data, which may change with each version.
+    `asked` has the club's first settings. They include none of `data`, which may change with each version of the model.
     """
     if not asked or "layout.max_replicas" in asked:  # every later release has it
         return {}

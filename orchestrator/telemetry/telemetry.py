@@ -61,7 +61,7 @@ class OpenedRun:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the display leaves out the protocol's figures."""
+        """Whether the display leaves out the protocol's figures, as it does in a hosted run without `--verbose`."""
         return not (self.report.style.announces_page or self.settings.verbose)
 
 
@@ -80,6 +80,16 @@ class Telemetry:
     """All outputs of a run. One that raises is disabled, which the terminal and the report say; the run continues.
 
     Several participants may report the same commit or event. The outputs receive it once.
+
+    The usual order is `open`, `phase` while the run starts, `begin`, and then `commit`, `decided`, `status` and `event`
+    as they come. If the driver starts the run again, it calls `restarted`, and then `begin` again. There are three
+    ends:
+
+    - `finish`: the run has ended here. The report gets its outcome.
+    - `detach`: the driver goes, and leaves the report files to a participant.
+    - `withdraw`: another process already writes the report, so this one closes its files too.
+
+    Two sinks are known by name: "report" is the `Recorder`, and "progress" the display.
     """
 
     def __init__(
@@ -112,9 +122,9 @@ class Telemetry:
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
         self.steering: Steering | None = None
-        """The run's settings over its steps. With them, changes are shown with numbers in place of `+500`."""
+        """Gives the run's settings at each step, so that a relative change such as `+500` is shown with its result."""
         self.on_changes: Callable[[Sequence[Change]], None] = lambda changes: None
-        """Gets the changes and skips of each newest decision."""
+        """Called for each new decision, with its changes of settings and skips of samples."""
         self._newest_slot = -1
 
     @classmethod

@@ -138,6 +138,7 @@ class VirtualDriver:
             raise
         finally:
             self.telemetry.finish(outcome, failure)
+        # If a user's custom part has caused the failure, raise its own exception, so that the test sees the traceback.
         for raised in reversed(self._world.part_errors if self._world else ()):
             if exception_words(raised) in failure:
                 raise raised
@@ -195,7 +196,15 @@ class _Polled:
 
 
 class WorldMonitor:
-    """Lets the time of a world pass, plays its faults, and forwards what its participants report to the telemetry."""
+    """Lets the time of a world pass, plays its faults, and forwards what its participants report to the telemetry.
+
+    `wait_for_end` repeats `_advance` until the participants have finished or stopped. The run fails if a participant
+    fails, if nothing is committed for too long, or if it finishes before all scheduled faults have happened.
+
+    Two parts are idle in an ordinary run. With sealed checkpoints, `_trustees` answer the requests for keys. With a
+    live source, which makes its rows from the model in training, `_feed` supplies those rows, and may end the run.
+    `is_chosen` says whether the user has named the commit to resume from.
+    """
 
     def __init__(
         self,
@@ -217,7 +226,7 @@ class WorldMonitor:
         self._watch_faults = world.watch
         world.watch = self._watch
         self._step = 0
-        """The newest step of which a pass has begun. In a round of local steps, no commit tells of it."""
+        """The newest step whose computation has begun. Commits cannot tell that within a round of local steps."""
         self._committed_at = 0.0
         self._status_at = 0.0
         self._ended_at: float | None = None

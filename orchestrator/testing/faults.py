@@ -98,6 +98,10 @@ class ScheduledFaults:
         """Mark a scheduled fault as done for a participant, and return the world faults to carry out.
 
         The result is empty if it has happened already, or is not meant for this participant.
+
+        A fault is meant for the participants that it names, or for whoever leads; the caller vouches for that with
+        `leads`. For example, `freeze stage-1/0 5s` gives a `freeze-shard` and a `freeze` of that participant. A
+        partition gives one fault, which cuts off all whom it names together.
         """
         fault = self.faults[number]
         name = place[0]

@@ -52,7 +52,10 @@ DOWN = (Condition.CRASHED, Condition.MACHINE_CRASHED)
 
 @dataclass
 class Home:
-    """A machine and its disk, which outlive processes. The current process is `runtime`, which runs in `loop`."""
+    """A machine and its disk, which outlive processes. The current process is `runtime`, which runs in `loop`.
+
+    Most fields from `dies_after` on inject faults for Tessera's own tests, whose worlds extend `VirtualWorld`.
+    """
 
     peer: str
     spec: ParticipantSpec
@@ -67,7 +70,7 @@ class Home:
     gone: bool = False
     """Whether it never starts again: its process left, ended with the run, or was killed for good."""
     head: HeadStore | None = None
-    """What it reaches at Ray's head, in a supervised run."""
+    """The store on Ray's head node that its process can reach, in a run whose driver supervises the participants."""
     loop: ProcessLoop | None = None
     runtime: ParticipantRuntime | None = None
     transport: MemoryTransport | None = None

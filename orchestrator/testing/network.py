@@ -7,6 +7,12 @@ A `Site` is a home or a lab. Every byte between two sites takes the uplink of on
 all machines of a site share. Bulk messages (`Network.transfer`) share each link evenly by connection, as TCP does.
 Other messages go first. Nodes without a site have only the limits of their `Quality`, which serve in the order of
 sending.
+
+`Site` here is only a shared connection, and a `Link` is one direction of it. The entry points differ in this way:
+
+    arrivals           returns 0 to 2 times at once    gossip
+    ordered_arrival    returns 1 time at once          control messages, and bulk ones without sites
+    transfer           calls back on arrival           bulk messages of sites, which later ones can slow down
 """
 
 from __future__ import annotations
@@ -61,7 +67,12 @@ class Partition:
 
 
 class Link:
-    """One direction of a connection to the internet. All messages that are under way get equal shares of its rate."""
+    """One direction of a connection to the internet. All messages that are under way get equal shares of its rate.
+
+    One counter, `_served`, stands for the progress of all messages. At 100 bytes/s, messages of 100 and 300 bytes that
+    begin together make it grow by 50 a second. The first ends after 2 s, at 100. The counter then grows by 100 a
+    second, and the second ends after 4 s, at 300.
+    """
 
     def __init__(self, kernel: Kernel, bytes_per_s: float) -> None:
         self._kernel = kernel
@@ -206,7 +217,9 @@ class Network:
         self._partitions: dict[int, Partition] = {}
         self._numbers = 0
         self._free_at: dict[str, float] = {}
+        """Node -> when it has uploaded all that it has sent so far; see `_queue`."""
         self._ordered: dict[tuple[str, str, bool], float] = {}
+        """(Sender, receiver, urgent) -> the arrival of the last message, before which no later one arrives."""
         self._downlinks: dict[str, float] = {}
         """Node -> bytes/s that it can receive over ordered links, if that is limited."""
         self._links: dict[tuple[str, str], float] = {}
@@ -412,7 +425,11 @@ class Network:
                 self._begin_piece(waiting, number)
 
     def _in_order(self, now: float, sender: str, receiver: str, nbytes: float, *, urgent: bool) -> float:
-        """Return when a message arrives that has passed the links of its sites."""
+        """Return when a message arrives that has passed the links of its sites.
+
+        The time is the sum of the delay, the wait for the slowest of uplink, path and downlink, a throttled uplink's
+        wait, and retransmissions. An urgent message takes only its own transfer time in place of the waits.
+        """
         quality = self._pairs.get((sender, receiver), self.quality)
         if self.sites:
             at = now + self._delay_s(sender, receiver, quality)

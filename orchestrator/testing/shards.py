@@ -207,7 +207,12 @@ class SimulatedShards:
         return self._do(seconds, compute)
 
     def submit(self, operation: Operation) -> Awaitable[Answer]:
-        """Start an operation."""
+        """Start an operation, and return its answer to await.
+
+        Most operations only take their turn in the device's queue. Writes and hashes have a second half,
+        `Shard.finish`, which runs beside later operations. A checkpoint's part is copied in the queue, and written
+        beside it.
+        """
         if isinstance(operation, effects.SavePart):
             drawn = self._do(EXPORT_S, lambda: self._drawn(operation))
             return self._loop.create_task(self._save_part(operation, drawn))

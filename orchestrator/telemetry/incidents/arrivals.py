@@ -90,6 +90,15 @@ class Arrivals:
 
     A participant's own events reach only its site. Other sites see it in gossip, and then in the committed view.
 
+    The usual sequences of events are:
+
+        start:  MemberJoined, until all `expected` participants are here
+        join:   NewcomerStarted or StageRequested -> StageServed -> ViewChanged(joined)
+        leave:  LeaveAnnounced -> ViewChanged(left), MemberLeft or ParticipantLeft
+
+    A participant may also end its process but stay in the view (`Leaving.keeps_vote`). Its return is then no join. If
+    its node is lost or the run restarts, its unfinished join or leave is removed.
+
     Args:
         history: receives the incidents.
         began: when the user started it.

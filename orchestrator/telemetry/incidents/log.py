@@ -4,6 +4,8 @@ An *incident* is one sentence for the user about one thing that has happened; se
 event and commit to an `IncidentLog`, and `Telemetry` calls `advance` to get what the user should read now. Events wait
 a moment to be sorted by time. Then `Arrivals`, `Outages` and `Pauses` merge those that belong together, and `Notices`
 shows the others one by one, without repeats.
+
+    add, add_commit -> heap, for REORDER_S -> _take -> Notices, Arrivals, Outages, Pauses -> RunHistory -> advance
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ comes by; `tessera status` counts them."""
 SUBJECTS = ("participant", "peer", "name", "leader")
 """The fields that are ignored when events are compared, since they say who reports, and not what."""
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
-"""The events that hold only until their participant has its state."""
+"""The events that say what a participant awaits to load a checkpoint. Their notices go once it has its state."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
 _DECIDED = tuple(kind.__name__ for kind in (PartRaised, SettingsSteered, SamplesSkipped, SpikeSkipped, SpikeTrained))
@@ -109,6 +111,7 @@ class Notices:
             return
         if event.severity == Severity.DETAIL or (_is_refusal(event) and self._is_expected(event)):
             return
+        # Once the user was told that participants share cores, a shortage of processors is no news.
         self._shares_cores |= event.name == CoresShared.__name__
         if self._shares_cores and event.name == ProcessorsShort.__name__:
             return
@@ -355,6 +358,7 @@ class IncidentLog:
         self._settle(at)
         if item.name == FaultInjected.__name__:
             self._history.steps.note_under_way(item.data.get("step") or 0)
+        # A club's `AbsenceStyle` words some absences itself, and such an event then goes no further.
         if self._narrate_absence(at, item):
             return
         self._notices.take(at, item)

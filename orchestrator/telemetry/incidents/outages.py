@@ -73,7 +73,18 @@ class Outage(Incident):
 
 
 class Outages:
-    """Follows who is away. One outage is reported by many participants, and by the driver."""
+    """Follows who is away. One outage is reported by many participants, and by the driver.
+
+    There are four kinds, which differ in what ends them:
+
+        what has happened             opened by                          ended by
+        it is silent for a while      MemberDied                         MemberJoined(returned)
+        its process or shards died    ProcessRestarted, StateDropped     StateFetched, SnapshotRestored
+        only the driver misses it     ParticipantLost                    ParticipantAnswers
+        a scheduled fault             FaultInjected                      its time, or as above if noticed or a kill
+
+    The first `case` of `take` that matches wins, so those that ignore a report stand before the general ones.
+    """
 
     def __init__(self, history: RunHistory) -> None:
         self._history = history
@@ -90,6 +101,7 @@ class Outages:
         match event:
             case MemberDied() if self._history.is_stopping:
                 pass
+            # A restarted reporter has forgotten who was away, so its first meeting with them counts as their return.
             case MemberJoined(name=name, returned=False) if reporter in self._restarted and name in self._open:
                 if not self._open[name].needs_state and self._open[name].until is None:
                     self._end(at, name)

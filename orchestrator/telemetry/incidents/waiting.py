@@ -3,6 +3,8 @@
 A run cannot go on while a stage has no participant, or while too few voters are present for a quorum. A club of labs
 may also wait for a disk with its checkpoint, or for the trustees who can decrypt it. The displays and the report call
 `waiting_for` with each status, and show its sentence.
+
+For example: `waiting for ada or bo (stage 1) and cy (for a majority)`.
 """
 
 from __future__ import annotations
@@ -27,10 +29,10 @@ def _needs(status: MeshStatus) -> list[tuple[str, str]]:
     needs = []
     named = set[str]()
     for stage in empty_stages(status):
-        holders = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
-        needs.append((" or ".join(holders), f"stage {stage}"))
-        if len(holders) == 1:  # this one has to return anyway, so it is not named again for its vote
-            named.update(holders)
+        absent = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
+        needs.append((" or ".join(absent), f"stage {stage}"))
+        if len(absent) == 1:  # this one has to return anyway, so it is not named again for its vote
+            named.update(absent)
     lost = sorted(vote.name for vote in status.votes if vote.lost and vote.name in status.away.keys() - named)
     lacking = status.quorum - (len(status.votes) - len(lost))
     if lost and lacking > 0:
@@ -47,7 +49,10 @@ def _needs_of_labs(awaited: AwaitedStatus) -> list[tuple[str, str]]:
 
 
 def _way_out(status: MeshStatus) -> str:
-    """Return how the trustees of a club of labs can end a wait for a disk, if each stage has another machine."""
+    """Return a clause on how the trustees of a club of labs can end a wait for an absent lab's disk.
+
+    It is empty for any other wait, and if some stage has no machine but the absent ones.
+    """
     if status.awaited is None or status.awaited.for_checkpoint:
         return ""
     absent = [name for labs in status.awaited.disks.values() for name in labs]

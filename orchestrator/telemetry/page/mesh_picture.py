@@ -182,6 +182,7 @@ def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[
     held = f"{count(member['parameters'])} parameters, {share(member['share'])} of the model"
     caption = f"{count(rate)} tokens/s" if state == "active" and rate else state
     lines = [name, f"stage {member['stage']}, {state}", held, f"{count(rate)} tokens/s"]
+    # A *holder* is an open run's founder on the CPU that keeps a stage's state; see `layout.holders`.
     if member.get("holder"):
         caption = "holder" if state == "active" else f"holder, {state}"
         lines[-1] = "holder: it computes only if nobody else of its stage can"

@@ -2,7 +2,7 @@
 
 `html` shows three pictures from report.json: `timeline`, `step_timeline` and `time_bars`. Each has a *lane*, a
 horizontal row, for every participant. Within a step, time is cut into *slices*, and a string has one character for the
-state of the devices or links in each.
+state of the devices or links in each. The devices' `FF..BBU` means forward, waiting, backward and update.
 """
 
 from __future__ import annotations

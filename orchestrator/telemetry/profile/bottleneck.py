@@ -136,6 +136,9 @@ def _measured_lines(workers: Mapping[str, StepProfile]) -> Iterator[_Use]:
 
     That time counts for both ends. An uplink is in use for the sum over its receivers, a downlink for that over its
     senders, so the slow line has the higher sum. If they are about equal, either may be slow.
+
+    For example, A's tensors arrive at B and at C for 40 % of the time each. A's uplink then has a load of 80 %, and
+    each downlink 40 %, so the uplink is named.
     """
     up: dict[str, float] = defaultdict(float)
     down: dict[str, float] = defaultdict(float)

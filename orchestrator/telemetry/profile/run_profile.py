@@ -47,7 +47,8 @@ class Period:
 class RunProfile:
     """The sums of all steps but the first step or round, which includes the time until everything is loaded.
 
-    The bottleneck is that of the present participants: a loss or a join changes the load of the others, too.
+    The bottleneck is that of the present participants: a departure or a join changes the others' load, too.
+    So there are two sums: `participants` over the whole run, and `_period` since the last such change.
 
     Args:
         codec: the section of the run config, for advice.
@@ -87,6 +88,7 @@ class RunProfile:
         """Add a committed step."""
         if not record.tokens:
             return
+        # A round of local steps has a record for each step. Its era and first step identify the whole round.
         decision = (record.era, record.step if record.round is None else record.round[0])
         if self._first in (None, decision):
             self._first = decision

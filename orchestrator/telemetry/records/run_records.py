@@ -39,6 +39,9 @@ class EarlierRun:
 class RunRecords:
     """Keeps only the genesis, which a driver needs to attach. Its methods raise OSError.
 
+    The recorder calls `begin` once a run, and `add` for each decision. If it has resumed a folder, it first asks
+    `is_of_other_run`. Another run's files are replaced, unless the new run continues that training (`make_room_for`).
+
     Args:
         folder: the report's folder.
         resume: continue what is there.
@@ -78,7 +81,10 @@ class RunRecords:
         return stored is not None and RunIdentity.of(stored) != RunIdentity.of(genesis)
 
     def make_room_for(self, genesis: Genesis) -> bool:
-        """Set the folder's run aside if this one continues its training, and return whether it does."""
+        """Return whether the run with this genesis continues the training of the folder's run.
+
+        If so, the subclass also sets the earlier run's ledger aside. Here there is nothing to move.
+        """
         stored = self._stored_genesis()
         # A restart keeps the owner's key, and any other run with this id makes a new one.
         return stored is not None and (stored.run_id, stored.authority) == (genesis.run_id, genesis.authority)

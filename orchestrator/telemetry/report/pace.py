@@ -3,6 +3,9 @@
 A step that has waited through a night says nothing about the next one. So a step that took far longer than the median
 counts as if it had taken the median. The report and the progress display use `Pace` for tokens per second and the time
 left.
+
+For example, if steps take 1 s, one of 8 hours is a *pause*, and counts as 1 s throughout. One of 30 s is a *break*: it
+counts as 1 s for the speed and the time left, but in full for the time of training.
 """
 
 from __future__ import annotations
@@ -36,11 +39,12 @@ class Decided(NamedTuple):
 
 
 class Pace:
-    """Takes the steps in order. Its list is replaced and never changed, so that the display's thread can read it."""
+    """Takes the steps in order. `_recent` is replaced and never changed, so that the display's thread can read it."""
 
     def __init__(self) -> None:
         self._recent: list[Decided] = []
         self._earlier_steps = 0
+        """The steps that have dropped out of `_recent`. `_earlier_s` is their time without pauses."""
         self._earlier_s = 0.0
         self._has_paused = False
 

@@ -3,6 +3,14 @@
 `Telemetry` feeds a `Report` with every commit, event and status, and the recorder calls `write` regularly. The recorder
 also appends commits and events to *journals*, from which a later process rebuilds the report. An *era* counts the run's
 rollbacks. In a long run the steps are *thinned*: only some records are kept, but the totals count all.
+
+A `Report` does not always begin with its run:
+
+- A new process takes over. The recorder fills the report from a cache (`snapshot.py`, which also sets private
+  attributes by name), replays the journals, and calls `restore` for what only report.json has.
+- The driver starts the run again (`restarted`). The new run's eras are offset by `first_era`, so that its steps replace
+  those that were given up.
+- The folder turns out to have another run with this id. The recorder then calls `clear`.
 """
 
 from __future__ import annotations
@@ -144,15 +152,16 @@ class Report:
         self.padding_share = 0.0
         """The mean share of the steps' tokens that are padding."""
         self._convicted: dict[str, dict[str, Any]] = {}
+        """Peer id -> the event's data, for each member that was removed for wrong work."""
         self._disputed: dict[str, dict[str, Any]] = {}
-        """The disputes, by name. Like the convictions, they outlast the events that have told them."""
+        """Name -> the event's data, for each member whose work is disputed. Both stay when old events are dropped."""
         self._tolerated_liars: int = self._config.get("consensus", {}).get("liars", 0)
         """The fewest lying voters that any committed view has tolerated."""
         self._largest_share: tuple[float, str] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
         self._facts: dict[tuple[str, str], Event] = {}
-        """Name and data of the newest events -> the first event that has told it."""
+        """Name and data of a recent event of `SHARED_FACTS` -> the first report of that fact."""
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
         self._started = self._clock()
@@ -174,12 +183,12 @@ class Report:
             self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
 
     def add_past_events(self, events: Iterable[Event]) -> None:
-        """Put events of a snapshot before the others. What follows from them is in that snapshot already."""
+        """Put the events of a cached report before the others. The cache already has all that follows from them."""
         self._events = {_key_of(event): event for event in events} | self._events
         self._heard |= dict.fromkeys(map(hash, self._events))
 
     def go_on_after(self, pages: Collection[int], read: Callable[[int], Iterable[CommitRecord]]) -> None:
-        """Continue with the steps of a snapshot; see `StepSeries.go_on_after`."""
+        """Continue with the steps of a cached report; see `StepSeries.go_on_after`."""
         self._series.go_on_after(pages, read)
         if self.newest is not None:
             self.incidents.add_commit(self.newest, self._series.time_of(self.newest))

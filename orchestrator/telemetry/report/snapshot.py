@@ -99,10 +99,11 @@ class Position:
     pages: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The offsets between which the lines of each page of the `StepTable` are."""
     commits: int = 0
+    """The number of steps that the recorder has journaled or read."""
     reported: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
-    """The first era of each run -> the ranges of the slots of which the journal has all steps."""
+    """For each run of the training, by its first era: the ranges of slots whose steps are all in the journal."""
     read_cuts: dict[str, int] = field(default_factory=dict)
-    """The size of the ledger of each earlier cut when its steps were added, by the name of its folder."""
+    """Folder name -> size of its ledger when last read, for each earlier run (*cut*) of this training."""
 
     def at(self, folder: Path, steps: int, events: int) -> Position:
         """Return this position, advanced to the given offsets in the two journals. Raises OSError."""

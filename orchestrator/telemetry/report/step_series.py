@@ -128,15 +128,18 @@ class StepSeries:
 
     The figures of every step are in a `StepTable`, so that a step which is thinned out is still recognised when it is
     repeated, and subtracted from the totals when it is given up.
+
+    For example, era 0 has steps 0 to 9, and a rollback begins era 1 at step 7. The first record of era 1 subtracts
+    steps 7 to 9, which count as `steps_lost`. A record of era 0 for step 8 that arrives after that is refused.
     """
 
     def __init__(self) -> None:
         self._steps = ThinnedSeries(STEP_PEAKS, extremes=(lambda timed: timed[1], lambda timed: -timed[1]))
         self._validation = ThinnedSeries(VALIDATION_PEAKS)
         self._tallies: dict[Key, PairTally] = {}
-        """The margins of the validations that are kept."""
+        """In preference tuning: the margin and accuracy of each validation that is kept."""
         self._set_losses: dict[Key, tuple[float, ...]] = {}
-        """The same for the three losses of a lesson."""
+        """In a run that teaches lessons: the three losses of each validation that is kept."""
         self._closing = ThinnedSeries[Timed](())
         self._table = StepTable()
         self._present = Ranges()
@@ -147,7 +150,10 @@ class StepSeries:
         self.steps_lost = 0
 
     def go_on_after(self, pages: Collection[int], read: Callable[[int], Iterable[CommitRecord]]) -> None:
-        """Take the pages that a restored state has counted. `read` yields the journal's records of one."""
+        """Continue after a cached report was restored (`snapshot.py`), which has the sums but not the `StepTable`.
+
+        The table's `pages` are rebuilt when first needed. `read` yields the journal's records for a page's number.
+        """
         eras = dict(self._eras)  # a later rollback has to find the steps that it subtracts
 
         def page(number: int) -> dict[str, str]:

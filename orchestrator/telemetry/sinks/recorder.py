@@ -53,7 +53,20 @@ EVENT_WINDOW_S = 86_400.0
 
 
 class Recorder:
-    """Writes metrics.jsonl, events.jsonl, report.json, report.html and the `RunRecords` into the run's folder."""
+    """Writes metrics.jsonl, events.jsonl, report.json, report.html and the `RunRecords` into the run's folder.
+
+    The calls are `begin`, then `commit`, `decided`, `event` and `status` in any order, and `close`. Events may also
+    precede `begin`. The folder can be in four situations:
+
+    - New, without `resume`: all files begin empty.
+    - It has this run, as when a driver attaches. `_open` reads the cache and the journals, and `begin` adds the steps
+      that only the ledger has.
+    - It has an earlier cut, as after `restarted`. The files go on, and `begin` also adds the missing steps of such
+      cuts.
+    - It has another training with the same id. Only the genesis shows that, so `begin` drops what `_open` has read.
+
+    *Snapshot* here means the report's cache (`report/snapshot.py`), and not the state of a stage.
+    """
 
     def __init__(
         self,
@@ -73,7 +86,7 @@ class Recorder:
         self._closed = False
         self._count_at = 0.0
         self._written: object = None
-        """What the report said when a status last had it written."""
+        """The wait, the served requests and the number of steps when `status` last wrote the report."""
         self._run: RunIdentity | None = None
         self._genesis: Genesis | None = None
         self._own_events = deque[Event](maxlen=MAX_EVENTS)
@@ -103,9 +116,8 @@ class Recorder:
                 self._close_files()
                 raise
             self._report.incidents.skip_past()
-            with contextlib.suppress(
-                OSError, LookupError, TypeError, ValueError, RecursionError
-            ):  # the report is optional
+            # An earlier report.json is optional.
+            with contextlib.suppress(OSError, LookupError, TypeError, ValueError, RecursionError):
                 self._report.restore(json.loads((self._folder / "report.json").read_bytes()))
         for event in events:
             with contextlib.suppress(OutputDelayedError):

@@ -4,6 +4,10 @@ A tracker such as wandb misses steps that are trained while no driver runs, and 
 was killed. The reports' *journals* have a line for every step. `TrackerSink` makes a `StepLog` for each connection,
 which fills such gaps from the journals. A *start* is one launch of a training, and the *curves* are the tracker's run
 that all its starts share.
+
+For example, wandb has steps 0 to 99, and a new driver first sees step 150. `skip(100, ...)` says what wandb has. `add`
+of step 150 then counts the tokens of steps 0 to 99, logs 100 to 149 from the journals, and logs 150. `finish` logs
+whatever the journals have beyond the last `add`.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ class StepLog:
         """The position of the newest step with a loss that has arrived, or that the present start's journal has given.
         """
         self._found: set[tuple[int, float | None]] = set()
-        """Step and loss of all else that the tracker has from `complete_before` on."""
+        """Step and loss of the rows that the tracker already has from `complete_before` on."""
         self._has_begun = False
         self.complete_before = 0
         """Steps before this one are not taken from the journals."""

@@ -104,6 +104,7 @@ class TrackerSink(Tracker):
         self._unlogged: list[_Row] = []
         """The rows that were taken from the queue, and that the tracker has not accepted yet."""
         self._launch = ""
+        """The config hash of the newest status, which changes when the run restarts."""
         self._changes = 0
         """The number of the run's changes that were logged."""
         self._padding_share = 0.0
@@ -204,7 +205,15 @@ class TrackerSink(Tracker):
             raise OutputFailedError(f"it was too slow, and lacks {self._dropped} changes or evaluations")
 
     def _work(self) -> None:
-        """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
+        """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile.
+
+        When it first connects depends on the run:
+
+        - A run that only serves connects with its first figure, and has no earlier curves.
+        - A training whose curves may exist already, here or in a durable tracker, waits for its first step. Step 0
+          begins new curves, and any other step continues the earlier ones.
+        - Any other training connects at once, to new curves.
+        """
         if not self._trains:  # connect only for a first figure: none may come, and wandb's process polls all the time
             self._unlogged = self._next_rows()
             if not self._unlogged:
@@ -213,7 +222,8 @@ class TrackerSink(Tracker):
         is_resumed = False
         if self._trains and (remembered is not None or self.is_durable):
             self._has_begun.wait()
-            if self._first_step is None and not self._outcome:  # another process may be logging to these curves
+            # No outcome means that the run goes on without this process, so another may be logging to these curves.
+            if self._first_step is None and not self._outcome:
                 return
             if self._first_step is None and self.is_durable and not has_journaled_steps(self._folder):
                 return  # a start that fails early leaves no empty run, and does not mark an earlier one as failed
@@ -254,6 +264,7 @@ class TrackerSink(Tracker):
                 write_curves(self._id_file, curves)
                 self._closing.wait(self.flush_interval_s)
         has_trained = self._first_step is not None
+        # A start that has seen no step adds the journals' steps only if it ends the run on continued curves.
         if self._trains and (has_trained or (self._outcome and is_continued)):
             steps.finish()
         self._flush()

@@ -3,6 +3,11 @@
 When a training resumes, `WandbSink` uses this to learn which steps were logged already, so that it repeats none.
 
 Such a file is a log in LevelDB's format, after a header of wandb's own. Its records are protocol buffers.
+
+    | header, 7 bytes | chunk | chunk | padding | chunk | ...      a chunk: | CRC32 | length | place | data |
+    | block 0, 32 KiB                           | block 1
+
+A record that does not fit into its block is split into several chunks, of which the last has the place `_LAST`.
 """
 
 from __future__ import annotations

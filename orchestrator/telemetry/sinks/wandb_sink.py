@@ -43,6 +43,9 @@ class WandbSink(TrackerSink):
 
     Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it. wandb reads its environment
     variables itself, so they are not overridden here.
+
+    The modes differ in how a resume learns which steps wandb has. Online (`_has_server`), the run's summary has the
+    last step. Offline, each connection writes a folder of its own with the same id, and those folders' files are read.
     """
 
     name = "wandb"
@@ -104,6 +107,7 @@ class WandbSink(TrackerSink):
         given_id = os.environ.get("WANDB_RUN_ID")
         curves = earlier or (Curves(given_id) if given_id else Curves())
         resume: dict[str, Any] = {}
+        # Let wandb continue a run with this id. A user's WANDB_RESUME decides that instead, until a first connection.
         if earlier or self._has_server:
             resume = {"resume": "allow", "allow_val_change": True}
             if os.environ.get("WANDB_RESUME") and not self._has_connected:

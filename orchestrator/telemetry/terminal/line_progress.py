@@ -77,7 +77,11 @@ class LineProgress(ProgressDisplay):
             self._print(f"· the last step that this machine knows is {done}, with a loss of {loss(self._stats.loss)}")
 
     def commit(self, record: CommitRecord) -> None:
-        """Print a step, unless that was done during its round of local steps."""
+        """Print a step, unless that was done during its round of local steps.
+
+        With local steps, `status` prints each step as it completes, before the round is committed. The round's traffic
+        is shown only with its last step. The run's closing record has only a validation.
+        """
         is_printed = record.loss is not None and self._stats.uncommitted.get(record.step) == record.loss
         self._stats.add(record)
         parts = []
@@ -112,7 +116,7 @@ class LineProgress(ProgressDisplay):
             self._print(" | ".join(self._step(step, status.round_losses[step])))
 
     def _say_paused(self) -> None:
-        """Print once that steps have ceased, during the time in which nobody is called missing yet."""
+        """Print once that the training is paused, without names, while the wait `is_calm` (in its grace period)."""
         wait = self._wait
         is_training = 0 < self._stats.committed_steps < self._stats.steps
         if not wait.text:

@@ -140,7 +140,11 @@ class LiveProgress(ProgressDisplay):
             return Text(f"display: {type(error).__name__}", "red")
 
     def _picture(self) -> RenderableType:
-        """Build the whole display from the present state."""
+        """Build the whole display from the present state.
+
+        A run that serves shows a title in place of the bar. Before its first step, a training shows the bar and what it
+        waits for. After that it shows the losses and, unless `is_plain`, the traffic. The map of the stages is last.
+        """
         status = self._status
         needed = CALM_WAIT if self._wait.text and self._wait.is_calm else self._wait.text
         if status is not None and status.phase == RunPhase.SERVING:

@@ -28,8 +28,11 @@ class Wait:
         """For whom a club's run waits before it has started. That reaches a display as a phase."""
         self._grace_s = 0.0
         self._first_at = math.inf
+        """When the first status after the run's start arrived."""
         self._since = 0.0
+        """When `text` last changed."""
         self.text = ""
+        """The sentence of `waiting_for`; empty while the run starts, or waits for nothing."""
         self.is_calm = False
         """Whether the grace period lasts. A club may only be changing its version: its host leaves the old run, and all
         find the new one."""
@@ -55,6 +58,7 @@ class Wait:
         self._first_at = min(self._first_at, now)
         if (text := waiting_for(status)) != self.text:
             self._since = now
+        # The grace period counts from the start of this wait if a member has left in order, else from the run's start.
         has_left = any(member.state == "left" and member.name in status.away for member in status.participants)
         changed_at = self._since if has_left and text else self._first_at
         self.is_calm = now - changed_at < self._grace_s
