@@ -360,8 +360,8 @@ def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Gene
             if piece.name not in missing:
                 yield next(read)
             elif piece.name.replace(SECOND_MOMENT, f"{OPTIMIZER_STATE}step.") in saved and piece.name not in saved:
-                # The checkpoint has the step count but no second moment. Holders, which keep a stage's state without
-                # training it, save such checkpoints.
+                # The checkpoint has the step count but no second moment. Holders, which keep a stage's state for
+                # other replicas, save such checkpoints.
                 yield piece, empty(piece).zero_().neg_()  # -0.0 is AdamW's `UNKNOWN`
             else:
                 yield piece, empty(piece).zero_()

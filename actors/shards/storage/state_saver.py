@@ -172,9 +172,8 @@ class StateSaver:
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
         for operation, tensors in list(self._tensors.items()):
-            patience_s = (
-                SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0
-            )  # training does not wait for exports
+            # Training may wait a little for a snapshot, but by default not for a joiner's export.
+            patience_s = SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0
             tensors.detach(role_of(self._spec).write_patience_s(patience_s), spill_folder(self._spec))
 
     def save(self, operation: SaveSnapshot) -> None:

@@ -26,7 +26,11 @@ class Requests(Protocol):
 
 
 class AbsencePolicy:
-    """The default: a member that goes is gone for good, and another takes its place. `club/` overrides it."""
+    """The default: a member that goes is gone for good, and another takes its place. `club/` overrides it.
+
+    Each docstring states the question. A second sentence gives the reason for the default answer. *Trustees* keep the
+    keys of a run's encrypted checkpoints, and a *generation* numbers the saved votes of a participant.
+    """
 
     voter_timeouts = 6.0
     """The time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more
@@ -58,7 +62,7 @@ class AbsencePolicy:
     # Who keeps a seat
 
     def may_unseat(self, members: int) -> bool:
-        """Whether a view with this many members may drop one that is gone. Its vote could only block a quorum."""
+        """Whether a view of this size may drop a member that is gone. A missing vote could only block a quorum."""
         return True
 
     def may_leave(self, members: int, *, is_replaced: bool) -> bool:
@@ -84,7 +88,7 @@ class AbsencePolicy:
         return False
 
     def grants_wish(self, wished_stage: int, strength: Mapping[int, float]) -> bool:
-        """Whether a guest gets the stage that it asks for, although guests may not choose."""
+        """Whether a guest gets the stage that it asks for. By default, guests may not choose."""
         return False
 
     def is_new_process(self, generation: int, known: int) -> bool:

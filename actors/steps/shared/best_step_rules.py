@@ -2,6 +2,10 @@
 
 Every commit that is validated gets a checkpoint, because its loss is known only when the next step is nearly done.
 The decision of that step carries the result on, so all members keep the same checkpoint and stop at the same step.
+
+A `BestStep` records three things: the commit with the lowest validation loss (`commit`, `loss`), the best commit that
+also has a checkpoint (`kept_*`), and the commit at which the run stops early (`last_commit`, or 0). The leader computes
+it with `best_of_record`, and each voter repeats that in `best_error`.
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
         best = replace(best, commit=commit, loss=loss) if best else BestStep(commit, loss)
     if best is None:
         return None
+    # The commit from which the run has resumed has a checkpoint already, on the earlier run's timeline.
     is_resumed = commit == setup.first_commit and setup.resumed_timeline >= 0
     if beats_kept(context, loss) and (is_saved or is_resumed):
         timeline = setup.resumed_timeline if is_resumed else context.timeline_of(commit)
@@ -65,7 +70,7 @@ def best_after(context: StepContext, loss: float | None, next_commit: int, *, is
 def best_of_record(context: StepContext, record: CommitRecord, next_commit: int, *, is_saved: bool) -> BestStep | None:
     """Return `best_after` for a step with this record.
 
-    A run that teaches a lesson also ends here, if the record's losses show that the lesson is learned.
+    A run with `train.objective=teach` also ends here, if the record's losses show that the lesson is learned.
     """
     best = best_after(context, record.validation_loss, next_commit, is_saved=is_saved)
     setup = context.setup

@@ -45,16 +45,18 @@ def is_step_saved(context: StepContext) -> bool:
 
 
 def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
-    """Return peer -> stage for the holders of a commit that write a part of its checkpoint, ordered by peer id.
+    """Return peer -> stage for the members that write a part of a commit's checkpoint, ordered by peer id.
 
-    Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
+    `holders` are the replicas that have the commit. Contributors never write, and guests only in a stage without
+    another holder. All members must choose the same writers, so the choice depends on the decision, and not on
+    `has_store`.
     """
     guests = set(context.decision.tickets.values())
     members = map(context.view.member, sorted(set(holders) - context.decision.contributors))
     stages = {member.peer_id: member.stage for member in members if member is not None}
     stages = context.custody.checkpoint_writers(stages)
-    hosted = {stage for peer, stage in stages.items() if peer not in guests}
-    return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}
+    served_by_others = {stage for peer, stage in stages.items() if peer not in guests}
+    return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in served_by_others}
 
 
 def without_store(context: StepContext, stages: Mapping[str, int]) -> dict[int, list[str]]:

@@ -3,6 +3,17 @@
 The protocol does no I/O itself. `StepProtocol.handle` returns these values, and the participant sends the messages,
 drives its shards and writes to disk. A result comes back as one of the events in `events.py`, which each docstring
 names. An effect's `number` is repeated in its answer, so that a stale answer can be recognised.
+
+The usual sequences of effects for the shards are:
+
+    a step                    Compute for each pass, ExportGradient, ApplyUpdate
+    with direct links         also FetchTensor before a pass, and AverageGradient before the update
+    with local steps          also InnerStep between the steps of a round
+    catching up               ExportState at a provider; StoreChunk for each chunk and LoadState at the joiner
+    with direct links         Lend at the provider; LoadState and BorrowAverage at the joiner
+    a checkpoint              SavePart at each writer, FinalizeStage for each stage, CommitCheckpoint once
+
+A replica has *counted* a microbatch once it has added its gradient. A *handle* stands for a tensor on a device.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 An event is a peer's message, a change of who is reachable, a user's request, the passing of time, or the result of an
 effect (see `effects.py`). *Shards* are the processes that compute this participant's stage on its devices.
+
+A replica has *counted* a microbatch once it has added its gradient. A *handle* stands for a tensor on a peer's device,
+which a direct link can pull. A *timeline* numbers the rollbacks and resumes, so (timeline, commit) names one state.
 """
 
 from __future__ import annotations
@@ -112,7 +115,7 @@ class ShardsLost:
 
 @dataclass(frozen=True)
 class PartRaised:
-    """A user's part has raised an exception. `Computed` or `ShardsLost` follows."""
+    """A user's code, such as a custom loss, has raised an exception. `Computed` or `ShardsLost` follows."""
 
     failure: PartFailure
     step: int
@@ -426,7 +429,7 @@ class SaveFailed:
 
 @dataclass(frozen=True)
 class Resumed:
-    """Other events were handled: a part that gave way continues."""
+    """Answers `GiveWay`: other events were handled, so the work that was put off continues."""
 
 
 @dataclass(frozen=True)

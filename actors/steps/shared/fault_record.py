@@ -19,9 +19,9 @@ REMEMBERED_ROUNDS = 20
 """A fault counts for this many rounds, and so does a suspension that has ended. A round may be a single step."""
 PATIENT_ROUNDS = 9
 NIGHT_SUSPENSIONS = 32
-"""Suspensions double, so a broken machine soon costs next to nothing. But after faults that may pass, they grow by one
-round, and the first `NIGHT_SUSPENSIONS` have at most `PATIENT_ROUNDS`. So a machine that has had a bad night is back
-within ten rounds."""
+"""Suspensions double, so a broken machine soon costs next to nothing. But after faults that a healthy machine can have
+(`FaultRule.may_pass`), they grow by one round, and the first `NIGHT_SUSPENSIONS` have at most `PATIENT_ROUNDS`. So a
+machine whose link was bad for a night is back within ten rounds."""
 LONGEST_SUSPENSION = 1024
 LONGEST_HOLD = 64
 """The rounds for which a suspension goes on after its time, while the member's link has not recovered."""
@@ -82,7 +82,13 @@ class FaultRecord:
     def enter(self, peer: str, fault: Fault, *, is_founder: bool = False) -> int:
         """Enter a fault. Return the number of further rounds for which it suspends the member; 0 if none.
 
-        One cause often shows in several ways, so a round counts as one strike. Only glitches are counted singly.
+        One cause often shows in several ways, so a round counts as one strike. Only glitches are counted singly. A
+        *minor* fault, whose rule needs several strikes, is ignored in an excused round. What follows depends on the
+        member's past:
+
+        - It is suspended already: only a fault that needs a single strike, and has a longer suspension, changes that.
+        - It was suspended lately: any strike suspends it again, for longer (`_longer`).
+        - Otherwise it is suspended once it has `rule.strikes` recent strikes.
         """
         rule = fault.rule
         if is_founder and not rule.suspends_founders:
@@ -102,7 +108,8 @@ class FaultRecord:
         elif entry.rounds:  # a relapse: it has been suspended lately
             rounds = max(rule.rounds, _longer(entry, fault, is_founder=is_founder))
         elif len(recent) >= rule.strikes:
-            # Another member may have caused an earlier `OTHER_AVERAGE`, so that one makes this no second fault.
+            # A contributor's second fault costs at least `USUAL_ROUNDS`. An earlier `OTHER_AVERAGE` does not count as
+            # the first, since another member may have caused it.
             is_second = len(recent) > 1 and entry.fault is not Fault.OTHER_AVERAGE
             rounds = rule.rounds
             if is_second and not (is_founder or is_glitch):

@@ -28,7 +28,10 @@ def holdings_of(decision: Decision, model: LayerShares) -> Holdings:
 
 
 def layers_held(decision: Decision, model: LayerShares, *holders: str) -> frozenset[int]:
-    """Return what `holdings_of` has for these keys and groups, without the work for all others."""
+    """Return the layers that these `holders`, which are keys or groups, have ever had.
+
+    The result is that of `holdings_of`, without the work for all other keys.
+    """
     by_key = decision.assignments
     by_group = decision.stages_by_group
     stages = {stage for holder in holders for stage in (*by_key.get(holder, ()), *by_group.get(holder, ()))}
@@ -41,10 +44,10 @@ def largest_share(holdings: Holdings, model: LayerShares) -> tuple[float, str]:
 
 
 def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, layers: Iterable[int]) -> str:
-    """Why a peer must not be given the keys of these layers; empty if it may be.
+    """Why a peer must not be given the decryption keys of these layers of a sealed checkpoint; empty if it may be.
 
-    The decision has to assign them to it now. Its key and its group each have to stay within the share, or to have held
-    these layers before. Unlike the run, this makes no exception for founders.
+    The decision has to assign the layers to the peer now. The peer and its group each have to stay within the share, or
+    to have held these layers before. Unlike `within_share`, this makes no exception for founders.
 
     Args:
         decision: a proven one.

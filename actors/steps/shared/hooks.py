@@ -17,7 +17,12 @@ from actors.steps.shared.shard_jobs import Purpose, TokensOf
 
 @dataclass(frozen=True)
 class DecisionChange:
-    """What a decision changes."""
+    """What a decision changes.
+
+    A decision commits a step (`next_step`), rolls back (`rolled_back`), or stays in the step under way. In that last
+    case the step's work usually goes on, as when a member joins. It begins anew (`restarts_step`) after a change of
+    settings, or when a member is *convicted* of wrong work. Most parts only ask `ends_work`.
+    """
 
     before: Decision
     """The newest decision that was known until then."""
@@ -27,7 +32,7 @@ class DecisionChange:
     stage_changed: bool = False
     """Whether it gives this participant another stage."""
     outlasts_convictions: bool = False
-    """`RoundKind.outlasts_convictions` of the round after it."""
+    """Whether the round goes on despite a conviction; see `RoundKind.outlasts_convictions`."""
 
     @property
     def rolled_back(self) -> bool:

@@ -6,6 +6,14 @@ Each class says what a small run among trusted machines does. An extension puts 
 `absence_policy.py`, `custody_policy.py` and `placement_policy.py` have further ones. A method whose docstring states an
 occurrence ("A message has come") is a notification, which does nothing by default. *Founders* are the members on which
 the run relies (`founders.py`), and a *witness* is a member that reports a fault of another.
+
+These extensions give the other answers:
+
+- An *open run* (`open_run/`) admits strangers as contributors. It replaces `TrustPolicy`, and through it `LinkPolicy`
+  and `ValidationPolicy`.
+- A *club* (`club/`) is governed by a shared log instead of an owner. It replaces `ChangePolicy`.
+- A *large mesh* (`large_mesh/`) has too many members to link each pair. It replaces `MeshPolicy`.
+- Spot checks (`checks/`) replace `CheckFindings`, and direct links (`direct/`) replace `TensorPaths`.
 """
 
 from __future__ import annotations

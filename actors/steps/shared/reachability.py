@@ -1,5 +1,9 @@
 """Which workers take part in a step when some participants cannot reach each other. Pure functions.
 
+A *worker* is a member that computes in the step. Workers report whom they cannot reach, and the leader excludes those
+that `disconnected` returns. For example, two replicas of a stage that cannot reach each other cannot average, so one of
+them sits the step out. In an open run, founders are trusted, and so are kept before contributors.
+
 Liveness under partial reachability: assume that reachability does not change any more, and that some member reaches a
 quorum of the voters and a route: a worker of each stage, each of which reaches the next one. Then the step is
 decided:
@@ -87,8 +91,8 @@ def disconnected(
     if not (route := set(find_route(preferred, unreachable))):
         return set()
     excluded = dead - route
-    # The route already has a worker with the corpus. Favouring others would exclude contributors without the corpus in
-    # favour of a holder that has just died.
+    # In an open run whose route has a worker with the corpus, stop favouring such workers. Otherwise contributors
+    # without the corpus would be excluded in favour of a founder that has the corpus, and has just died.
     if founders and not route.isdisjoint(corpus):
         corpus = ()
     pairs = [pair for pair in pairs if excluded.isdisjoint(pair)]

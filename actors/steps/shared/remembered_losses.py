@@ -12,13 +12,17 @@ from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import MIX
 
 _EARLIER_SAVES = 3
-"""The snapshots, and the checkpoints, before which the losses stay. A run keeps this many of each by default."""
+"""The losses before this many recent snapshots, and as many checkpoints, are kept, since a rollback may return there. A
+run keeps this many of each by default.
+"""
 
 
 def losses_before(context: StepContext, commit: int) -> LossHistory:
     """Return the known losses that led to a commit, since the data mix last changed: other text has another loss."""
     decision = context.decision
     resumed = context.setup.checkpoint.resumed_losses
+    # Begin with the losses of the run that this one resumes. Add those of the newest decision or, if it carries none,
+    # those that this process has seen. Then drop all before the last change of the mix.
     known = LossHistory(dict(enumerate(resumed, context.setup.first_commit - len(resumed))))
     carried = LossHistory.unpacked(decision.losses) if decision.losses else context.losses
     for step, loss in carried.between(0, commit).items():

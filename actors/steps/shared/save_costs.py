@@ -6,6 +6,10 @@ commit's decision says so, because a snapshot or a part of a checkpoint only hel
 
 Saves are written beside the training. Their cost is the time by which the steps meanwhile were slower than usual. Steps
 wait for all members, so each member measures the same with its own clock, and whoever leads next knows it.
+
+For example, a snapshot that costs 0.9 s is postponed until 0.9 s / `TIME_SHARE` = 100 s after the last one began. Each
+save is measured by `SaveCost.begin`, `add_round` for each commit, and `end`. Without local steps, a *round* is one
+step.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ def follows_cost(setup: StepSetup, key: str) -> bool:
 
 
 def skips_first_snapshot(setup: StepSetup) -> bool:
-    """Whether the run begins without a snapshot. Nothing else would bring back the start of a full fine-tuning."""
+    """Whether the run begins without a snapshot. A new full fine-tuning needs one: nothing else restores its start."""
     needs_one = setup.model.pretrained_hash and not setup.model.lora_rank and setup.resumed_timeline < 0
     is_large = max(setup.stage_bytes, default=0) > SMALL_STATE_BYTES
     return SNAPSHOT_INTERVAL in setup.checkpoint.unset and is_large and not needs_one
@@ -56,8 +60,8 @@ def skips_first_snapshot(setup: StepSetup) -> bool:
 def returns_to_checkpoints(setup: StepSetup) -> bool:
     """Whether a lost stage may be loaded from a checkpoint.
 
-    Unless `train.on_stage_lost` settles it, that holds if the run itself has left out snapshots, which it must then not
-    wait for.
+    `train.on_stage_lost` may settle that. Otherwise it is allowed if Tessera, and not the user, has left out snapshots:
+    the run must not wait for a snapshot that was never written.
     """
     if setup.train.on_stage_lost in (LostStagePolicy.ROLLBACK, LostStagePolicy.STOP):
         return setup.train.on_stage_lost is LostStagePolicy.ROLLBACK
@@ -128,7 +132,8 @@ class SaveCost:
             self._save = None
 
     def _measure(self, save: Save, duration_s: float) -> None:
-        # A delay beyond the duration is that of another member's slower disk if it recurs, and else an accident.
+        # The cost is the steps' delay, but at most the save's duration here. A longer delay counts only if the last
+        # save had it too: then another member's slower disk is the cause, and not an accident.
         known_s = save.delay_s if math.isfinite(save.delay_s) else 0.0
         recurring_s = min(known_s, self._earlier_delay_s)
         self.seconds = max(min(save.delay_s, duration_s), recurring_s, self._busy_share * duration_s)

@@ -128,19 +128,22 @@ class StepSetup(StepSections):
     ticket: str = ""
     """The ticket with which this participant has come; empty for none."""
     hosted: bool = False
-    """See `MeshConfig.hosted`. Only extensions read it, to decide whether they attach."""
+    """Whether the run is a club's, and outlives its processes. Only extensions read it, to decide whether they attach.
+    """
     host_may_stop: bool = False
     """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
     sites_return: bool = field(default=False, kw_only=True)
-    """See `Site.is_awaited`. Members need not agree on it: it only decides what each saves, and waits for."""
+    """Whether invited sites wait for one that is away (`Site.is_awaited`). Members need not agree on it: it only
+    decides what each saves, and waits for.
+    """
     is_supervised: bool = False
     """Whether a driver replaces its lost nodes, and restarts it if need be."""
     may_see_all_stages: bool = field(default=False, kw_only=True)
-    """See `ParticipantSpec.may_see_all_stages`."""
+    """Whether the driver's participants may get any stage; see `ParticipantSpec.may_see_all_stages`."""
     copies_snapshots: bool = field(default=False, kw_only=True)
-    """See `ParticipantSpec.copies_snapshots`. Members need not agree on it: guests do without."""
+    """Whether other nodes keep copies of the snapshots. Members need not agree on it: guests do without."""
     hands_over: bool = field(default=False, kw_only=True)
-    """See `MeshConfig.hands_over`."""
+    """Whether a club's run writes a checkpoint and ends when a lab has to go; see `MeshConfig.hands_over`."""
     awaits_disks: bool = field(default=False, kw_only=True)
     """Whether the run gives up no step that an absent member's disk may have. Members need not agree on it: it only
     decides what a leader proposes."""

@@ -100,7 +100,7 @@ class SnapshotSchedule(SnapshotCost):
             self.end(now)
 
     def members_changed(self, now: float, lost: int) -> None:
-        """Count the members that were `lost` without a handover, and forget the usual step times, which now differ."""
+        """Count the members that were `lost` while unreachable, and forget the usual step times, which now differ."""
         self._losses.extend([now] * lost)
         self._usual_s.clear()
         if self._save is not None:
@@ -109,7 +109,12 @@ class SnapshotSchedule(SnapshotCost):
     # Choosing
 
     def is_wanted(self, setup: StepSetup, now: float, commit: int) -> bool:
-        """Whether the commit that a leader proposes gets a snapshot."""
+        """Whether the commit that a leader proposes gets a snapshot.
+
+        A snapshot that the user's own interval asks for is always taken. Any other waits for the one under way. If all
+        replicas of a stage are leaving, snapshots then take up to `ENDING_SHARE` of the time. Otherwise, a run without
+        a user's interval takes one after `gap_s`, if the default interval is due or `_may_add` allows an earlier one.
+        """
         self._now = now
         is_due = snapshot_is_due(setup, commit)
         follows = follows_cost(setup, SNAPSHOT_INTERVAL)

@@ -78,7 +78,10 @@ class LossHistory:
         return None if loss <= usual + max(RISE * usual, CHANGES * change) else (loss, usual)
 
     def packed(self) -> bytes:
-        """Return the form that a decision has."""
+        """Return the form that a decision has: for each span of consecutive steps,
+
+        | first step: uint32 | length: uint16 | a float32 loss for each step |
+        """
         data = b""
         # Consecutive steps have the same difference from their position, and form one span.
         for _, places in groupby(enumerate(sorted(self._losses)), lambda place: place[1] - place[0]):

@@ -51,7 +51,18 @@ def has_no_limit(setup: StepSetup, decision: Decision) -> bool:
 
 
 def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
-    """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
+    """Whether a key and its group may each have a stage, with all that they have held in this run and before it.
+
+    The rules apply in this order:
+
+    1. With `setup.may_see_all_stages`, there is no limit. Once guests have joined, that holds only for a member without
+       a ticket that keeps its stage.
+    2. In an open run, a contributor gets no reserved stage. With sealed (encrypted) checkpoints, no group gets all of
+       several reserved stages.
+    3. The key's stages in this run must be within the limit, and a club's trustees must approve (`setup.admits`).
+    4. The layers that the key has ever held must be within the limit, and so must those of its group. Stages that the
+       owner has given to founders beyond the limit (`above_share`) are exempt.
+    """
     keeps_stage = decision.assignments.get(peer, ())[-1:] == (stage,) and peer not in decision.tickets.values()
     if has_no_limit(setup, decision) or (setup.may_see_all_stages and keeps_stage):
         return 0 <= stage < setup.stages
@@ -59,7 +70,7 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     exempt_stages = dict(decision.above_share)
     if stage in decision.reserved and peer in decision.contributors:
         return False
-    # Under false names a site could get all other stages, so it must not get the last of several reserved ones.
+    # A site could get all unreserved stages as a contributor under false names, and would then have the whole model.
     if stage in decision.reserved and setup.checkpoint.is_sealed:
         held = layers_held(decision, model, group_of(decision, peer))
         lacking = model.layers(decision.reserved) - held
@@ -68,9 +79,9 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
-        stage in exempt_stages.get(holder, ())
-        or model.allows(layers_held(decision, model, holder) | model.layers([stage]))
-        for holder in {peer, group_of(decision, peer)}
+        stage in exempt_stages.get(key_or_group, ())
+        or model.allows(layers_held(decision, model, key_or_group) | model.layers([stage]))
+        for key_or_group in {peer, group_of(decision, peer)}
     )
 
 
@@ -95,8 +106,12 @@ def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tu
     founding = replace(first, assignments=founders, tickets={}, groups=groups)
     model = setup.layers
     stages = {**founders, **founding.stages_by_group}
-    above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
-    return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
+    above = [
+        key_or_group for key_or_group in sorted(stages) if not model.allows(layers_held(founding, model, key_or_group))
+    ]
+    return (
+        tuple((key_or_group, tuple(sorted(stages[key_or_group]))) for key_or_group in above) if setup.stages > 1 else ()
+    )
 
 
 def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
@@ -155,6 +170,7 @@ def certificates_error(context: StepContext, decision: Decision) -> str:
             return f"peer {peer[:12]} has come with another ticket"
         if hidden := context.trust.hidden_role(decision, peer):
             return hidden
+        # Only the first decision gets here with a known peer: a founder that has come with a ticket.
         if ticket and peer in known.assignments and decision.tickets.get(ticket) != peer:
             return f"it does not name the ticket of the founder {peer[:12]}"
     return ""

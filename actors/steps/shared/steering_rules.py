@@ -5,6 +5,12 @@ A leader builds its proposal with `next_changes`, and each voter checks it with 
 Only the owner changes settings, and `tessera set` checks the values before it signs. In a club the owner's word counts
 for nothing: a voter accepts only the changes that its own copy of the club's log has. A leader skips samples by itself,
 as often as `train.max_spike_rollbacks` allows.
+
+A `Change` is of one of three kinds:
+
+- An *order* has new settings, signed by the owner. In a club it may also return the run to a checkpoint.
+- After a loss spike, the leader rolls back and skips the samples since then. This change is unsigned.
+- A microbatch that is not finite on any machine is skipped within its round (`is_not_finite`).
 """
 
 from __future__ import annotations

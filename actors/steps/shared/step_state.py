@@ -170,7 +170,10 @@ class KnownPeers:
         self.ended.discard(peer)
 
     def holder(self, peer: str) -> str:
-        """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
+        """Return who controls a peer: a guest's group, or else its ticket; the peer itself if it has no ticket.
+
+        One ticket, a group of tickets or a delegate can bring several keys, which all have the same *holder*.
+        """
         if peer not in self.tickets:
             return peer
         return self.groups.get(peer) or self.tickets[peer].partition("/")[0]
@@ -296,7 +299,16 @@ class DecisionTimes:
 
 @dataclass
 class StepContext:
-    """What the parts of one participant share. Each record inside it names the parts that write it; others read it."""
+    """What the parts of one participant share. Each record inside it names the parts that write it; others read it.
+
+    Its methods come in four groups: facts about the step under way (`step`, `ready`, `is_local`), who is missing
+    (`lost_votes`, `has_quorum`), the leader's plan (`adopt_plan`, `own_routes`), and actions (`send`, `notify`,
+    `fail`).
+
+    Several methods depend on the kind of run. With local steps, the unit of work is a *round* of several steps, and
+    `step` is its first. With a committee or in a large mesh, orders are *cut*: each member gets only its own routes. In
+    an open run, a round may be *flowing*, so that lost microbatches are dropped instead of repeated.
+    """
 
     setup: StepSetup
     me: Voter
@@ -344,8 +356,10 @@ class StepContext:
     recovery: RecoveryRules = field(default_factory=RecoveryRules, kw_only=True)
     """Extensions may replace these policies when they are built; see `policies.py`."""
     paths: TensorPaths = field(default_factory=TensorPaths, kw_only=True)
+    """Whether tensors travel with their messages, or over direct links."""
     offloads: Offloads = field(default_factory=Offloads, kw_only=True)
     history: History = field(default=lambda slot: ())
+    """Reads earlier decisions from the disk, for a peer that has missed them."""
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
     """Returns whether the run's owner has made a signature."""
 
@@ -600,8 +614,8 @@ class StepContext:
             count = most if purpose is Purpose.TRAIN else validations
             widths = (stages, 2 * stages) if purpose is Purpose.TRAIN else (stages,)
             for index, row in rows.items():
-                # A row is the plan's number (3 values), the origin, a replica for each stage, and perhaps a holder for
-                # each.
+                # A row is the plan's number (3 values), the origin, and a replica for each stage. A repeated microbatch
+                # also names the replica of each stage that counts it; see `RouteTable`.
                 if 0 <= index < count and len(row) - 4 in widths and row[:3] <= number:
                     origin, *peers = self.view.route(row[3:])
                     route = PlannedRoute((row[0], row[1], row[2]), origin, tuple(peers[:stages]), tuple(peers[stages:]))

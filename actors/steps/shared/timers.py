@@ -66,10 +66,14 @@ class Backoff:
 
 
 class AdaptiveTimeouts:
-    """Open waits with their deadlines; patience follows what such waits have taken so far.
+    """Keeps the running timers, and adapts the timeout of each kind to what such waits have taken so far.
+
+    A timer has a key, such as `("hash",)`. `start` opens an adaptive timer, and `after` one of a fixed length. `done`
+    ends it and learns from its duration, `cancel` ends it without that, and otherwise `expired` returns it. With a
+    floor of 5 s, the first wait of a kind may take 30 s. If it has taken 2 s, the next one may take 20 s.
 
     Args:
-        floor_s: the shortest patience in seconds (from the network profile).
+        floor_s: the shortest timeout in seconds (from the network profile).
     """
 
     def __init__(self, floor_s: float) -> None:

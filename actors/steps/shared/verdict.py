@@ -9,6 +9,10 @@ may only become lower.
 
 Codecs amplify rounding. So a twin that disagrees computes again with 3 % noise, and widens the tolerance by twice its
 own change (its *spread*).
+
+Evidence may instead consist of several replicas' findings that the member's *parts* of the average have an impossible
+size. With local steps, a comparison is *local* if member or twin has stepped away from the last commit's weights. Such
+a comparison convicts nobody by default (`have_equal_weights`).
 """
 
 from __future__ import annotations
@@ -139,7 +143,7 @@ def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> boo
 
 
 def accusers_needed(decision: Decision) -> int:
-    """Return how many replicas have to accuse a member: more than may lie, and never one alone."""
+    """Return how many replicas have to accuse a member: more than the tolerated Byzantine ones, and at least two."""
     return max(2, decision.liars + 1)
 
 

@@ -48,13 +48,16 @@ def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
     is_settled = view.number > 0 and not lacks_committee(view, context.setup.committee_size)
     if decision.record is not None or (is_settled and decision.members == view.members):
         return view.committee
+    # A commit, or a decision with the same members, has kept the committee above. Otherwise choose anew, and prefer the
+    # present voters that stay.
     stay = set(decision.members) if view.number > 0 else set()
-    # Removals must not matter: a proposal that was accepted before one is proposed again after it.
+    # Ignore the owner's removals of voters: a proposal that was accepted before a removal is proposed again after it.
     seated = {peer for peer in view.committee or view.peers if view.member(peer) in stay}
     guests = set(decision.tickets.values())
     size = context.setup.committee_size
     eligible = [member for member in decision.members if member.peer_id not in decision.contributors]
     committee = choose_committee(eligible, seated, decision.group_by_peer, guests, size, view.liars)
+    # An empty committee would let contributors vote, so an open run names its other members even if they are few.
     if committee or len(eligible) == len(decision.members):
         return committee
     return tuple(member.peer_id for member in eligible)
