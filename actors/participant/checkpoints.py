@@ -1,10 +1,20 @@
 """Does a participant's work on whole checkpoints: lists those in the store, writes manifests, and deletes old ones.
 
 Shards write a checkpoint's *parts*, and each finished stage yields a *receipt* that describes its files. The step
-protocol then has a participant write the manifest from these receipts, which completes the checkpoint. In a run with
-*keepers*, there is no shared store: members copy the files among their own disks. A *holding* says which layers a
-member has held, and a *mark* records it in the store. A *sealed* checkpoint is encrypted, and trustees hold its
-keys.
+protocol then has a participant write the manifest from these receipts, which completes the checkpoint:
+
+    SavePart (`make_room`) -> FinalizeStage (`finalize`) -> StageFinalized (`with_header`) -> CommitCheckpoint
+
+The branches below are for these kinds of store:
+
+- A shared folder or bucket. The run *claims* it against other runs, and the manifest's writer deletes old checkpoints.
+- With `checkpoint.keepers`, each member has its own folder, and `KeepingDriver` copies files among them and deletes old
+  ones. The manifest waits for enough copies. Two members may write different manifests, which are then *rivals*.
+- `checkpoint.is_on_nodes` is that case on one Ray cluster, where `NodeKeeping` can also read the driver's folder.
+- Either store may be *sealed*: the checkpoints are encrypted, trustees have their keys, and writers sign the manifests.
+
+A *holding* says which layers a member has held, and a *mark* records that in the store. A checkpoint's *place* is its
+(timeline, commit). The run has *named* a checkpoint once the hash of its manifest was decided or announced.
 """
 
 from __future__ import annotations
@@ -93,7 +103,8 @@ class RunCheckpoints:
     """The marks of holdings that are known to be in the store."""
     _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
     _committing: set[tuple[int, effects.CommitCheckpoint]] = field(default_factory=set)
-    """The manifests that are being written, each with its attempt."""
+    """The manifests that are being written, each with its *attempt*: how often a leader had ordered a checkpoint
+    anew."""
     _begun: tuple[int, int] = NO_CHECKPOINT
     """The newest checkpoint of which this participant has begun to write a part."""
 
@@ -104,11 +115,13 @@ class RunCheckpoints:
                 self.tell(events.CheckpointsListed(await self.keeping.whole_checkpoints(), ()))
                 return
             listing = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
+            # Leave out checkpoints whose files have been missing for so long that the run takes an older one.
             if (keeping := self.keeping) is not None:
                 usable = tuple(place for place in listing.found if not keeping.is_given_up(CheckpointId(*place)))
                 listing = events.CheckpointsListed(
                     usable, tuple(manifest for manifest in listing.manifests if manifest[:2] in usable)
                 )
+            # A club's member announces the manifests on its disk, since it may have the only copy.
             if self.sealed is not None and self.protocol.context.absence.announces_stored_checkpoints:
                 await self.sealed.announce_signed(
                     [manifest for manifest in listing.manifests if not self._has_rival(*manifest)]
@@ -116,6 +129,7 @@ class RunCheckpoints:
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
+        # List the run's newest checkpoint even if its manifest has not arrived here, so that no rollback skips it.
         if keeping is not None and (awaited := keeping.awaited_manifest()) and awaited[:2] not in listing.found:
             listing = events.CheckpointsListed((awaited[:2], *listing.found), (awaited, *listing.manifests))
         self.tell(listing)
@@ -151,7 +165,7 @@ class RunCheckpoints:
     def _fail(self, attempt: int, failure: events.SaveFailed) -> None:
         """Tell the protocol that a save has failed, unless a later attempt on a Ray cluster has replaced it.
 
-        On a Ray cluster, a wait for the files of a lost node must not end the attempt that does without them.
+        There, an old attempt may still wait for the files of a lost node. Its failure must not end the new attempt.
         """
         saved = self.protocol.context.saved
         is_replaced = attempt != saved.orders or (failure.timeline, failure.commit) < self._begun
@@ -352,8 +366,9 @@ def commit_checkpoint(
         version=SEALED_VERSION if rules.is_sealed else VERSION,
         seal=seal_terms(spec),
     )
+    # If a manifest is here already, its writer was lost before it could announce it. Keep the stages that it lists.
     if rules.keepers and (earlier := inspect(store, id)).state is CheckpointState.GOOD and earlier.manifest:
-        manifest = replace(manifest, stages=earlier.manifest.stages)  # its writer was lost before it could announce it
+        manifest = replace(manifest, stages=earlier.manifest.stages)
     stored = commit(store, manifest) if sign is None else _commit_signed(store, manifest, sign)
     parts = sum(len(stage.parts) for stage in stages)
     named_hash = stored.digest if stored.seal or rules.is_on_nodes else ""
@@ -419,12 +434,12 @@ def _clean_up(
     named: Sequence[CheckpointId] = (),
 ) -> int:
     """Delete the checkpoints that are not kept, of this run and of those that it continues; return their number."""
-    busy = {newest, *best}
-    if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
-        busy.add(spec.checkpoint.resumed)
+    spared = {newest, *best}
+    if not spec.site.starts_all and spec.checkpoint.resumed:  # a restarting site reads this manifest again
+        spared.add(spec.checkpoint.resumed)
     if spec.checkpoint.is_sealed:
-        busy.update(last_provable(store, spec.run_id))
-    return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), busy, named)
+        spared.update(last_provable(store, spec.run_id))
+    return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), spared, named)
 
 
 def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None:
@@ -456,7 +471,8 @@ def _listed(url: str, policy: RetentionPolicy) -> events.CheckpointsListed:
 
 def _data_position(spec: ParticipantSpec, steering: Steering, commit_number: int) -> dict[str, Any]:
     """Return a manifest's `data_position`: how far the run has read its data at this commit, and its changes."""
-    # Those who complete a checkpoint must agree, although only some may know of a change at its own commit.
+    # All writers of a manifest must get the same position. Only some may know of a change of settings at this very
+    # commit, so only earlier changes count.
     steering = steering.after(change for change in steering.changes if change.step < commit_number)
     position = {"step": commit_number, "samples": steering.sample_at(commit_number), "fingerprint": spec.fingerprint}
     if history := steering.history_at(commit_number):

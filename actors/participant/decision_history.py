@@ -3,6 +3,10 @@
 A run with an `Archive`, such as a club's, needs none of this.
 
 Each file has a range of slots, with a line for each decision. A line that a power cut has torn spoils no other one.
+
+    history/<config hash>-0000000001       slots 256 to 511
+        256 <the packed decision with its proof, in base64>
+        257 <...>
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The driver's polls are answered from here, and `FallbackReporter` reads the same log when there is no driver. In a large
 run, a participant without a vote gets a commit *abridged*: as a summary without its *details*. It fetches the details
 only if a report needs them. An *era* counts the run's rollbacks, so (era, step) orders the records.
+
+The calls for an abridged commit are:
+
+    committed(summary) -> lacking (the runtime asks voters) -> complete(details) -> for_report passes that commit on
 """
 
 from __future__ import annotations
@@ -147,8 +151,7 @@ class EventLog:
         self.gets_summaries = False
         """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}
-        """The abridged decisions by slot, the newest last. A report takes them only when their details have come, or
-        are given up."""
+        """Slot -> abridged commit, the newest last. A report waits for its details until they come or are given up."""
         self.events: deque[tuple[int, Event]] = deque(maxlen=MAX_EVENTS)
         """Each with its number; newest last."""
         self._count = int(clock.wall() * 1000)
@@ -275,7 +278,8 @@ class EventLog:
     def for_report(self, era: int, step: int, slot: int) -> tuple[tuple[CommitRecord, ...], tuple[ProvenDecision, ...]]:
         """Return records from a step on and decisions after a slot, up to the first commit that lacks its details.
 
-        A report that has a step has got its decision, too. So an earlier one that lacks its details is left out.
+        Abridged decisions before `step` are left out and not waited for: a report that has a step has its decision,
+        too.
         """
         end = next((slot for slot, _ in self.lacking(era, step)), math.inf)
         records = _newest(self.records, lambda record: (record.era, record.step) >= (era, step))

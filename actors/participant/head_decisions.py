@@ -2,6 +2,9 @@
 
 The head keeps the first decision that is stored for a slot. Every later caller of `store_decision` gets that one back
 instead of its own. `tie_break.py` has the protocol's part.
+
+For example, the head has slots 13 to 20. A caller with slot 19 gets the stored decisions 19 and 20. A caller with slot
+5 can store its own, since that slot was deleted, but gets 17 to 20, and so learns that it is behind.
 """
 
 from __future__ import annotations
@@ -15,11 +18,10 @@ from actors.steps.consensus.proof import ProvenDecision
 
 log = logging.getLogger("tessera.participant")
 TRUSTED = 4
-"""How many of the newest decisions a side that is behind gets, so that it has the records of those steps, too."""
+"""How many of the newest decisions `store_decision` returns, so that a side that is behind gets their records too."""
 KEPT = 2 * TRUSTED
-"""How many decisions the head keeps. A late write to a deleted slot is then not trusted, even if a listing misses some
-keys.
-"""
+"""How many decisions the head keeps. That is well above `TRUSTED`, so that a late write to a deleted slot is not among
+the trusted ones, even if a listing misses some keys."""
 RETRY_S = 0.5
 
 
@@ -60,5 +62,6 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> tuple[Prov
             has_warned = True
             await asyncio.sleep(RETRY_S)
             continue
+        # If the run has moved on so far that the newest listed decision is deleted already, list the slots again.
         if values[-1] is not None:
             return tuple(proven if stored == value else unpacked(stored) for stored in values if stored is not None)

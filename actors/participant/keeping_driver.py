@@ -5,6 +5,13 @@ owners of the machines. The runtime runs `keep`, which polls the local folder: i
 verifies and deletes old ones, and tells the keeper what is here. `RunCheckpoints` waits in `until_kept` for enough
 copies. A checkpoint is *whole* if the members that are present have all its files between them. *Mail* files are
 requests for keys, their answers, and the files of a club's log.
+
+The same code serves two kinds of run. In a club, a *person* owns one or more machines, the files are sealed, and a
+member may be away for long. On a Ray cluster, the subclass `NodeKeeping` counts each disk as a person.
+
+A `Disk` is one member's list of verified files, as the keeper knows it. The run has *named* a checkpoint once the hash
+of its manifest was decided or announced, and `run.newest` is the newest of those. If that one is not whole, the newest
+usable older one is the *fallback*, to which the run returns after a while (`is_given_up`).
 """
 
 from __future__ import annotations
@@ -135,9 +142,11 @@ class KeepingDriver:
         self.wanted_commits: Callable[[StepContext], set[int]] = lambda context: set()
         """Returns the commits to which the trustees may send the run back."""
         self.is_abandoned: Callable[[CheckpointId], bool] = lambda id: False
-        """Returns whether an earlier cut has given a checkpoint up, which then must not displace a valid one."""
+        """Returns whether a club had rolled back past a checkpoint before this run. It must not displace a valid
+        one."""
         self._arrived: list[StoreFile] = []
         self._needed: list[tuple[CheckpointId, int]] = []
+        """The (checkpoint, stage) pairs that this member is to load, and therefore fetches; see `needing`."""
         self._woken = asyncio.Event()
         self._told: object = None
         """What the keeper was last told of the folder and the run."""
@@ -153,6 +162,7 @@ class KeepingDriver:
         self._past_mail: set[str] = set()
         self._mail_at = -math.inf
         self._continues = spec.trains
+        """Whether the run trains, and so writes checkpoints beyond the one that it resumes."""
         self._first_step_id = context.step_id
         self._doubted: set[str] = set()
         """The files that the next scan verifies again."""
@@ -210,7 +220,11 @@ class KeepingDriver:
                     await self._woken.wait()
 
     async def _look(self) -> None:
-        """Store the files that have arrived, scan the folder, report problems, and tell the keeper what changed."""
+        """Store the files that have arrived, scan the folder, report problems, and tell the keeper what changed.
+
+        The run's state is first copied into a `RunState` for `_work`, which does the disk's part in a thread. `_work`
+        also updates `_whole` and `_fallback`, so they are read only after it.
+        """
         context = self._context
         rules = self._rules
         folder = self._folder
@@ -233,6 +247,7 @@ class KeepingDriver:
         while folder.damaged:
             self._damaged.add(folder.damaged[-1])
             self._report(CopyDamaged(folder.damaged.pop(), (self._name,)))
+        # Forget the damaged files that are back, or whose checkpoint has no manifest here any more.
         if self._damaged:
             kept = tuple(id.folder for id in folder.manifests)
             self._damaged = {path for path in self._damaged - folder.files.keys() if path.startswith(kept)}
@@ -241,6 +256,7 @@ class KeepingDriver:
         if arrived or state != self._told:
             self._told = state
             self.handle(Scanned(*state[:2], run, tuple(file.path for file in arrived)))
+        # The command with which a member leaves waits for a marker that enough others have its files.
         if self._keeper.disks[context.me.peer_id].is_leaving:
             is_done = has_handed_over(context.me.peer_id, self._keeper.disks, run, rules)
             with contextlib.suppress(StoreError):  # the next look tries again
@@ -265,7 +281,7 @@ class KeepingDriver:
         return self._context.may_exist((id.timeline, id.commit))
 
     def _work(self, arrived: Sequence[StoreFile], named: dict[CheckpointId, str], run: RunState) -> str:
-        """Write, delete and verify, in a thread. Return why the disk does not take something, if so."""
+        """Write arrived files, verify the folder and delete old files, in a thread. Return the disk's error, or ""."""
         folder = self._folder
         problem = ""
         for file in arrived:
@@ -283,6 +299,7 @@ class KeepingDriver:
             if self._tidied != (state := (run.newest, self._whole, folders, self._lacked)):
                 self._tidied = state
                 self._tidy(named, run, is_short=folder.room() <= self._lacked)
+                # There is a fallback only while the newest checkpoint is not whole.
                 older = [] if run.newest in self._whole else self._whole
                 self._fallback = next((id for id in folder.good() if id in older), None) if older else None
             if self._lacked and folder.room() > self._lacked:
@@ -292,7 +309,7 @@ class KeepingDriver:
         return problem
 
     def _is_loading(self, run: RunState) -> bool:
-        """Whether the shards read their state, for which the whole run waits. Old checkpoints would share the disk."""
+        """Whether the shards are loading their state. The run waits for that, so verifying old files is put off."""
         return self._context.held.restoring and not run.needed
 
     def _drop_past_mail(self) -> None:
@@ -326,6 +343,7 @@ class KeepingDriver:
         me = self._context.me.peer_id
         disks = dict(self._keeper.disks)
         own = disks.pop(me)
+        # The keeper's entry may be older than the last scan. Bring it up to date, or reuse the last such result.
         if own.files is not (listing := self._folder.listing):
             own = self._own if self._own.files is listing else replace(own, files=listing).following(own)
         self._own = own
@@ -353,6 +371,7 @@ class KeepingDriver:
         folder = self._folder
         disks = self._disks()
         run = replace(run, whole=next(iter(self._whole), None))
+        # In a sealed run, spare the last checkpoint that trustees can open, and those whose export awaits consent.
         needed = set(last_provable(folder.store, self._context.setup.run_id))
         needed |= awaiting_consent(folder.store)  # a request is otherwise known only while its sender is present
         # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
@@ -362,6 +381,7 @@ class KeepingDriver:
         abandoned = set(filter(self.is_abandoned, checkpoint_ids(folder.store)))
         spared = Spared(run.whole, live, rules.first_timeline, rules.resumed, abandoned)
         completed = {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))}
+        # Delete unfinished checkpoints first, and then the complete ones that newer ones have replaced.
         if named:
             has_advanced = self._context.step_id > self._first_step_id and self._context.held.commit >= 0
             folder.drop_attempts(spared, completed, goes_on=self._continues and has_advanced)
@@ -401,9 +421,10 @@ class KeepingDriver:
         return all(path in self._folder.files for path in paths)
 
     def has_rival(self, id: CheckpointId, digest: bytes) -> bool:
-        """Whether more of the members who are present have another writer's manifest of a checkpoint than this one.
+        """Whether another writer's manifest of a checkpoint is on more disks than the manifest with this digest.
 
-        This one must not be announced then: once the run has named it, they would delete theirs.
+        The caller must not announce its digest then: once the run named it, the other members would delete their
+        manifest.
         """
         counts = Counter(disk.files[id.manifest].digest for disk in self._disks() if id.manifest in disk.files)
         own = counts.pop(digest, 0)
@@ -424,9 +445,10 @@ class KeepingDriver:
         return all(people_with([path], self._keeper.disks.values()) for path in paths)
 
     async def until_kept(self, parts: Sequence[Collection[str]], here: Collection[str] = ()) -> None:
-        """Wait until enough people have all files of each part, and this member has those of `here`.
+        """Wait until enough people have all files of each part, and this member has the files of `here`.
 
-        Raises StoreError if those who are present cannot get there.
+        Raises StoreError if no file moves and either the present members have lacked a file or room for `_patience_s`,
+        or `STALLED_S` has passed.
         """
         keepers = self._rules.keepers
         began = self._now()

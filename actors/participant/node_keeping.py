@@ -2,6 +2,9 @@
 
 Each participant has its own store, and `KeepingDriver` copies files among them. The driver's checkpoint folder, the
 *mirror*, is a further source. This module adds loading a stage from either, and handing files over before leaving.
+
+A *keeper* is a participant whose disk has a copy. A file is *offered* if a keeper that is present has it. The base
+class counts copies by `person`, which is the name of a disk here, so participants on one disk count once.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ class NodeKeeping(KeepingDriver):
         self._members: set[str] = set()
         """The peers that the driver has started."""
         self._fetches = 0
+        """Counts the calls of `fetch`, so that an older call notices that a newer one has replaced it."""
 
     def handle(self, event: object) -> None:
         """Pass an event to the keeper, unless it is a guest's connection or message."""
@@ -67,8 +71,9 @@ class NodeKeeping(KeepingDriver):
 
     @property
     def _patience_s(self) -> float:
-        """How long a file may be unavailable. It includes a load, since a writer rereads its part before offering
-        it.
+        """How long a file may be unavailable.
+
+        This includes the time of a load, since a writer rereads its part before offering it.
         """
         return IMPOSSIBLE_S + load_allowance_s(self._context)
 
@@ -114,6 +119,7 @@ class NodeKeeping(KeepingDriver):
 
         id = CheckpointId(effect.timeline, effect.commit)
         try:
+            # The checkpoint with which the run begins comes from `checkpoint.resume`, and needs no search.
             url = self._rules.resume if effect.first else await self._find(id, is_awaited)
         except StoreError as error:
             if is_awaited():
@@ -126,9 +132,13 @@ class NodeKeeping(KeepingDriver):
             tell(events.CheckpointUnusable(id.timeline, id.commit, why))
 
     async def _find(self, id: CheckpointId, is_awaited: Callable[[], bool]) -> str:
-        """Return the store that has this stage, after fetching it from its keepers; empty if none. Raises StoreError.
+        """Return the URL of a store that has this stage; empty if none has. Raises StoreError.
 
-        The keepers come first, since all stages would share the link and the disk of the driver's node.
+        1. If this node sees the driver's folder as a local path, and the checkpoint is complete there, use that folder.
+        2. Fetch the stage from its keepers into this participant's own store. They come before a remote driver's
+           folder, since all stages would share the link and the disk of the driver's node.
+        3. If no keeper has offered the files for `LISTINGS_S`, or this disk refuses them, poll the driver's folder too.
+           Give up after `_patience_s`.
         """
         mirror = Store.open(self._mirror)
         if mirror.is_local and await asyncio.to_thread(_has_whole, mirror, id):
@@ -172,7 +182,7 @@ class NodeKeeping(KeepingDriver):
 
     def begin_leaving(self) -> None:
         """Let the others copy what this participant keeps, while it still takes part."""
-        with contextlib.suppress(StoreError):  # they then do so once it has gone
+        with contextlib.suppress(StoreError):  # without the marker, they make new copies once it has gone
             self._folder.store.create(LEAVING, b"1")
         self.wake()
 

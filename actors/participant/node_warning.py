@@ -2,6 +2,10 @@
 
 The warning comes from Ray draining the node, a cloud's preemption notice or SIGTERM. The participant first asks to
 leave, which hands its stage over. If it is still the stage's last replica when time runs short, it saves the stage.
+
+Only a participant that its driver replaces (`is_supervised`) gets here. `ParticipantProcess.warn` calls
+`NodeWarning.take` for each warning, and starts `leave_in_time` at the first. The *notice* is the time that the node has
+left.
 """
 
 from __future__ import annotations
@@ -82,6 +86,11 @@ async def _save_stage(runtime: ParticipantRuntime, warning: NodeWarning) -> None
     """Have the leader pause the run, and get the newest commit off this node. The leader then lets this member go.
 
     A snapshot is the fastest way, so it comes first. A checkpoint follows, since only that outlasts the other nodes.
+    The leader learns the progress through `LeaveOverdue`:
+
+        wants_checkpoint=False     pause the run; a snapshot is being copied (skipped in a run without such copies)
+        wants_checkpoint=True      the snapshot was tried; write a checkpoint now
+        saved_commit >= 0          no checkpoint can complete in time, but another node has this commit's snapshot
     """
     assert runtime.protocol is not None
     context = runtime.protocol.context

@@ -2,6 +2,12 @@
 
 Nodes need not share a file system. A node that sees the driver's folder puts its store there. Any other node uses a
 private folder, and reads the driver's folder through a URL. The MeshActor calls `with_own_store` when it starts.
+
+    node                      its store (`checkpoint.url`)          it reads the driver's folder (`mirror`) at
+    sees the driver's folder  DRIVER_FOLDER/.nodes/COPIES/NAME      the folder's path
+    does not                  STATE_FOLDER/checkpoints/COPIES/NAME  `driver_url`
+
+COPIES is `checkpoint.copies`, which names this launch, and NAME is the participant's.
 """
 
 from __future__ import annotations
@@ -37,11 +43,13 @@ def with_own_store(spec: ParticipantSpec, node: str) -> ParticipantSpec:
     if not (rules.copies and spec.site.starts_all):
         return spec
     register_driver_folders()
+    # A bucket, or no store at all, needs no copies. Only `checkpoint.resume` may then be on the driver's disk.
     if (origin := local_path(rules.url) if rules.url else None) is None:
         return replace(spec, checkpoint=replace(rules, resume=_resume_url(spec)))
     folder = shared_folder(origin, rules.copies) / spec.name
     disk = SHARED_DISK
     mirror = origin
+    # Use the private folder if an earlier process has, or if this node does not see the driver's folder.
     if (private := private_folder(rules.copies) / spec.name).exists() or not _can_make(folder):
         folder = private
         disk = node[:16]
@@ -73,7 +81,7 @@ def _can_make(folder: Path) -> bool:
 
 
 def _resume_url(spec: ParticipantSpec) -> str:
-    """Return where this node reads `checkpoint.resume`. A folder of that name has to have the same checkpoint."""
+    """Return `checkpoint.resume` if this node has the same checkpoint at that path, and otherwise the driver's URL."""
     rules = spec.checkpoint
     if rules.resumed is None or (path := local_path(rules.resume)) is None:
         return rules.resume

@@ -1,9 +1,20 @@
 """Runs one participant's control process, from loading its identity to its end. Does not import torch.
 
 `MeshActor` forwards the driver's calls to `ParticipantProcess`. That sets up what needs a real machine (the folder,
-keys, TCP transport and Ray shards) and builds the `ParticipantRuntime` on it. Background tasks then enforce the owner's
-limits, write the report if the driver is gone, and end the process after the run. A *supervised* participant is one
-that a driver replaces if its node is lost, and *room* means the resources that Ray reserves for the shards.
+keys, TCP transport and Ray shards) and builds the `ParticipantRuntime` on it. Background tasks then enforce the
+machine's limits, write the report if the driver is gone, and end the process after the run. *Room* means the resources
+that Ray reserves for the shards.
+
+The branches are for these situations:
+
+- Launched: the driver calls `open`, `listen` and `start`. After a crash, Ray starts a new process, in which `come_back`
+  makes the same calls with what is in the folder.
+- Supervised (`spec.is_supervised`): a driver replaces the participant if its node is lost. It then acts only while
+  Ray's head confirms that its node is alive (its *lease*), and heeds warnings that the node is about to go.
+- On loopback (`_waits_for_ticket`): a run on one machine listens only there, until a ticket is made or another member
+  listens in the local network. `listen_in_lan` then adds that address.
+- Without a driver: no poll has come for `DRIVER_LEASE_S`. One participant then writes the report, and renews the run's
+  *claim*, which keeps other runs out of the checkpoint store.
 """
 
 from __future__ import annotations
@@ -207,6 +218,7 @@ class ParticipantProcess:
         emulate = self._spec.emulate
         if cert_pem:
             identity.install(cert_pem, ca_pem)
+        # 1. Build the transport. It is shaped if the settings emulate a slow link, or limit the upload rate.
         up_mbps = min((rate for rate in (emulate.up_mbps, self._own_mbps) if rate), default=0.0)
         shape = Shape(up_mbps, emulate.down_mbps, emulate.delay_ms, emulate.jitter_ms, seed=spec.train.seed)
         shaped = any((shape.up_mbps, shape.down_mbps, shape.delay_ms, shape.jitter_ms))
@@ -224,6 +236,7 @@ class ParticipantProcess:
             gossip=receiver.gossip,
         )
         transport.new_activation = SharedTensors().new
+        # 2. Choose the host, and listen. `is_open` means that other machines have to reach this participant.
         node_host = ray.util.get_node_ip_address()
         is_open = spec.address.expects_other_machines or spec.mesh.lan_discovery or spec.mesh.rendezvous
         if is_open and is_loopback(node_host):  # a Ray cluster that was started for this run
@@ -238,6 +251,7 @@ class ParticipantProcess:
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
+        # 3. Set what it does for others (relaying, speed tests), and attach to the relays through which they reach it.
         transport.relayed.limit(self._relay_mbps * 125e3, spec.mesh.relay_gb_per_day * 1e9)
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         for listening in _LISTENING.all():
@@ -282,7 +296,10 @@ class ParticipantProcess:
         return await _opened(self._tcp).listen(host, 0)
 
     async def _listen_at(self, host: str, transport: MeshTransport) -> str:
-        """Listen at the port of the process before, if it is free: after a restart of all, others know no other one."""
+        """Listen at the configured port, else at the previous process's port if it is free, else at any.
+
+        If all participants restart at once, each knows only the others' previous ports.
+        """
         if self._spec.address.port:
             return await transport.listen(host, self._spec.address.port)
         if (port := self._folder.port) is not None:
@@ -302,6 +319,7 @@ class ParticipantProcess:
 
         site_addresses: what `listening_at` returns at all participants of this site.
         """
+        # 1. Settle the addresses, before the runtime publishes this participant's record in gossip.
         self._folder.save_site_addresses(site_addresses or {})
         for address, peer_id in (site_addresses or {}).items():
             _opened(self._tcp).known.add(address, peer_id)
@@ -316,6 +334,7 @@ class ParticipantProcess:
             host = "127.0.0.1" if is_private else ray.util.get_node_ip_address()
             self._spec = replace(self._spec, direct=DirectAccess(host, endpoint.transport.peer_id))
         spec = self._spec
+        # 2. Build the runtime, and start it.
         room = self._room or ShardRoom(spec.actor_name, spec.needs)
 
         def make_shards(served: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> RayShardGroup:
@@ -343,6 +362,7 @@ class ParticipantProcess:
             runtime.allow_votes_in_memory(ban_restart)
             watch_node(asyncio.get_running_loop(), runtime.renew_lease, partial(self.warn, "Ray drains its node"))
         runtime.start(tuple(bootstrap))
+        # 3. Start the background tasks, which `end` cancels.
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
         self._tasks.append(asyncio.create_task(self._wait_for(room, runtime)))
@@ -400,6 +420,7 @@ class ParticipantProcess:
             self._end_process()
         else:
             reason = f"{self._spec.name} has waited {ROOM_TIMEOUT_S:g} s until its machine has {room.needs} free"
+            # Before the run has begun here, this is a failure. Later, the run can go on without this participant.
             give_up = runtime.fail if runtime.protocol is None else runtime.leave
             give_up(reason)
 
@@ -521,7 +542,10 @@ class ParticipantProcess:
             self._end_process()
 
     def warn(self, reason: str, notice_s: float) -> None:
-        """Leave, because this node will go within `notice_s`. The earliest end counts."""
+        """Leave, because this node will go within `notice_s`. If supervised, save the stage in time if need be.
+
+        Of several warnings, the one with the earliest end counts.
+        """
         if self._runtime is None or not self._spec.is_supervised:
             self.leave(reason)
         elif self._warning.take(self._runtime, asyncio.get_running_loop().time(), notice_s, reason):

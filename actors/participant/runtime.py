@@ -1,9 +1,18 @@
 """Runs one participant in its mesh, without Ray: gossip, links, shards, storage, and then the step protocol.
 
-*Founders* are the participants with which a run begins. They wait for each other, and all others join later.
-
 `ParticipantRuntime` exists from the moment at which the participant listens, `StepDriver` from the moment at which the
 run has begun for it. Events that come earlier wait.
+
+`start` has three ways into the run:
+
+- A *founder* is a participant with which the run begins. It has a stage, and waits for the other founders (`_gather`).
+- A joiner has no stage yet (-1). It begins at once, and the run gives it a stage (`_serve`).
+- A restarted process finds on its disk that the run has begun. It begins at once, with the stage and the votes (the
+  Paxos *acceptor state*) of its predecessor.
+
+There are three ways out: `stop` ends the run for all, `leave` gives the stage up for good, and `interrupt` saves and
+ends a participant that is expected back. A *supervised* participant, which its driver replaces if the node is lost,
+acts only while it has a *lease*: Ray's head has lately confirmed that its node is alive.
 """
 
 from __future__ import annotations
@@ -162,6 +171,7 @@ class ParticipantRuntime:
         self._acceptor_state = self._storage.acceptor_state()
         """The acceptor state of an earlier process."""
         if self._acceptor_state is not None:
+            # The run may have moved the earlier process to another stage.
             stages = self._acceptor_state.decision.assignments.get(self.transport.peer_id)
             spec = spec.serving(stages[-1]) if stages else spec
         self.spec = spec
@@ -239,8 +249,8 @@ class ParticipantRuntime:
         """Pass a change in gossip's members on to the links, or fail if this participant's invitation is revoked."""
         if change is MemberChange.REVOKED:
             revoked = f"the owner of run {self.spec.run_id} has revoked the invitation of {self.spec.name}"
-            is_stranger = MachineName.parse(self.spec.name) is not None
-            self.fail(revoked if is_stranger else f"{revoked}. Ask the owner for another one")
+            is_open_run_machine = MachineName.parse(self.spec.name) is not None
+            self.fail(revoked if is_open_run_machine else f"{revoked}. Ask the owner for another one")
         else:
             self._peers.view_changed(peer_id)
 
@@ -291,6 +301,7 @@ class ParticipantRuntime:
                 return
         if self.log.ended_at is not None:
             return
+        # If several sites begin the run, each writes a file to the store, and checks below that it sees the others'.
         if needs_same_store(self.spec):
             await leave_mark(self.spec, self.transport.peer_id)
         gathered = [(member.peer_id, member.name, member.stage) for member in first_members(self.gossip.core, founders)]
@@ -301,12 +312,20 @@ class ParticipantRuntime:
             await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
-        """Make the step protocol; without `members` it joins a run that others have begun."""
+        """Make the step protocol; without `members` it joins a run that others have begun.
+
+        The protocol comes first, since all other parts read its context. Then follow the parts that store checkpoints
+        and snapshots, the extensions, and the `StepDriver`. Only then does the protocol get the events that have
+        waited.
+        """
         spec = self.spec
         state = self._acceptor_state
         credential = self._crypto.credential
-        own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
+        # A voter is a key and a *generation*. A process with its predecessor's votes keeps that generation. Any other
+        # takes gossip's, which gossip raises above that of an earlier process with a wrong clock.
+        own = self.gossip.core.record
         generation = state.generation if state is not None else own.generation
+        # A folder from a backup may lack later votes, so its process counts as a new voter.
         if state is not None and self._storage.is_copy and not state.decision.finished:
             generation = max(own.generation, generation + 1)  # see `CopiedVote`
             self.log.add(VoteCopied(spec.name))
@@ -337,6 +356,7 @@ class ParticipantRuntime:
         self._admission.slot = lambda: context.paxos.slot
         if self.log.history is not None:
             context.history = self.log.history.since
+        # Without a shared store, checkpoints are copied among the nodes of a Ray cluster, or among a club's members.
         if spec.checkpoint.is_on_nodes:
             self.keeping = NodeKeeping(spec, context, self._peers.send, report)
         elif spec.checkpoint.keepers:
@@ -447,6 +467,7 @@ class ParticipantRuntime:
 
         They do if the run is at commit 0, and this participant has begun it or has no replica to fetch them from.
         """
+        # A resumed run never needs them. Any other run does until it has begun here.
         if self.spec.checkpoint.resumed is not None or self.protocol is None:
             return self.spec.checkpoint.resumed is None
         context = self.protocol.context
@@ -455,8 +476,9 @@ class ParticipantRuntime:
             context.me.peer_id,
             *context.peers.gone,
         }
-        has_returned = self.spec.is_supervised and bool(context.decision.rollbacks)  # all replicas may need it then
-        return context.step <= 0 and (stage == self._first_stage or not others or has_returned)
+        # After a rollback to commit 0, no replica may have the initial weights any more.
+        was_rolled_back = self.spec.is_supervised and bool(context.decision.rollbacks)
+        return context.step <= 0 and (stage == self._first_stage or not others or was_rolled_back)
 
     def _serve(self, stage: int) -> None:
         """Serve the stage that the run has assigned to this participant."""
@@ -497,7 +519,8 @@ class ParticipantRuntime:
         self.handle(events.SaveAndStop(reason) if saves else events.StopRequested(reason, failed))
 
     def leave(self, reason: str) -> None:
-        """Leave the run as soon as it can go on without this participant. A member that returns only goes away."""
+        """Leave the run as soon as it can go on without this participant."""
+        # In a club of labs with a cut of the model for each majority, the run saves and ends, and the lab may return.
         if self.spec.mesh.hands_over:
             self.interrupt(reason)
             return
@@ -643,6 +666,7 @@ class ParticipantRuntime:
     def fetch_details(self, era: int, step: int, *, among_others: bool = False) -> None:
         """Ask voters for the missing details of the records from a step on. Guests skip this: they may be thousands.
 
+        In a large run, a participant without a vote gets only summaries of commits; see `event_log.py`.
         `among_others`: a driver asks all participants of its site. Each waits a different time, so that few fetch.
         """
         if self._steps is None or not self.log.lacking(era, step):

@@ -3,6 +3,16 @@
 The pure `SnapshotKeeper` plans which snapshots this participant fetches, deletes and announces. `SnapshotCopies`
 carries that plan out on its folder and links. A *provider* is a peer that has a snapshot and sends its chunks on
 request. A snapshot's *place* is its (timeline, commit).
+
+A snapshot is fetched for one of two reasons. Usually it is a spare copy of another node's snapshot, and this
+participant is one of its *keepers*. Or it is `plan.load`: no replica has the state of this participant's own stage, so
+the run waits for this copy, which then displaces any other transfer.
+
+    keep:   list the folder -> _replan (announce, choose what to fetch) -> delete what nobody needs
+    fetch:  _copy = check the room -> _download -> _is_intact -> finish the file -> _replan
+
+`spread` is the keeper's table of which node has which snapshot. Snapshots before the place `spread.safe` are no longer
+worth copying.
 """
 
 from __future__ import annotations
@@ -216,7 +226,11 @@ class SnapshotCopies:
             self._tell(events.CopiesChanged(known))
 
     async def _on_disk[*Arguments, T](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Run a disk call in a thread. That cannot be interrupted, so other keepers take over while it hangs."""
+        """Run a disk call in a thread.
+
+        A call that hangs cannot be interrupted. So a timer repeatedly marks this disk as failed and plans again, and
+        other keepers take over its copies.
+        """
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -360,7 +374,8 @@ class SnapshotCopies:
                 transfer.dropped |= requests.outstanding
                 transfer.heard_at = self._now()
             providers = [peer for peer in offering if peer not in transfer.dropped]
-            if snapshot in self._wrong_senders:  # so that further damage has a single cause
+            # After a damaged copy, use one provider only, so that further damage shows who has caused it.
+            if snapshot in self._wrong_senders:
                 providers = providers[:1]
             if not providers:
                 self._failed(snapshot)
@@ -368,9 +383,9 @@ class SnapshotCopies:
             for peer in set(requests.providers).difference(providers):
                 requests.without(peer)
             requests.providers = providers
-            load: dict[str, int] = {}
-            requests.owed(load)
-            for peer, chunk in requests.ask(providers, load, WINDOW):
+            owed_chunks: dict[str, int] = {}
+            requests.owed(owed_chunks)
+            for peer, chunk in requests.ask(providers, owed_chunks, WINDOW):
                 self._send(peer, ChunkRequest(TransferKind.SNAPSHOT, snapshot.commit, chunk, snapshot.digest), ())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(transfer.heard_at + PATIENCE_S):
@@ -387,7 +402,8 @@ class SnapshotCopies:
     def _is_superseded(self, transfer: _Transfer) -> bool:
         """Whether a transfer is no longer needed.
 
-        The choice of another keeper meanwhile does not end it, or churn could prevent all copies.
+        A spare copy goes on even if the plan has meanwhile chosen another keeper for it. Otherwise churn could prevent
+        all copies.
         """
         snapshot = transfer.snapshot
         if transfer.is_to_load or self._plan.load is not None:

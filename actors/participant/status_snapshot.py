@@ -2,6 +2,10 @@
 
 The runtime calls `describe_run`, which reads the members from gossip, the links from the transport, the votes from the
 step protocol and the events from the log. It changes none of them.
+
+A status is also asked for before the run has begun here. `protocol` is then None, and the fields that come from it get
+their empty values. `core` is gossip's `Membership`, whose view is only this participant's opinion, unlike the committed
+`context.view`.
 """
 
 from __future__ import annotations
@@ -153,6 +157,7 @@ def describe_run(
 
 
 def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:
+    """Return the contributors of an open run that are reachable, in the view, or convicted of wrong work."""
     decision = context.decision
     listed = decision.contributors & {*context.peers.reachable, *context.view.peers, *decision.convicted}
     return tuple(
@@ -194,6 +199,7 @@ def _newest_events(log: EventLog) -> tuple[Event, ...]:
 
 
 def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
+    """Return the names in each group of replicas whose results disagree."""
     disputes = {
         tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.checks.disputes.items()
     }
@@ -201,12 +207,14 @@ def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
 
 
 def _fewest_people(context: StepContext) -> int:
+    """Return the smallest number of parties that together have held all layers, and so could rebuild the model."""
     model = context.setup.layers
     holdings = holdings_of(context.decision, model)
     return model.fewest_with_all(holdings.of(group) for group in holdings.groups)
 
 
 def _largest_share(context: StepContext) -> GroupShare:
+    """Return the party that has held most of the model, named as its site or delegate, or else by its members."""
     decision = context.decision
     model = context.setup.layers
     most, group = largest_share(holdings_of(decision, model), model)
@@ -285,6 +293,7 @@ def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord,
     spec = runtime.spec
     peer = record.peer_id
     newest = runtime.log.records[-1] if runtime.log.records else None
+    # Prefer the speed in the newest commit record. Gossip's is used if there is no record, or only a summary.
     by_gossip = record.throughput if newest is None or runtime.log.gets_summaries else 0.0
     measured = newest.throughput.get(record.name, by_gossip) if newest is not None else by_gossip
     own = peer == core.record.peer_id

@@ -7,7 +7,8 @@
 
 A *roster* is a decision's table of members. A decision with a large roster is stored as its *head*, which names the
 roster only by its digest, together with its details.
-Each file is a hash, then msgpack. No limit of messages applies to them.
+Each file is `| hash of the rest, 16 bytes | msgpack {format, run_id, state, ...} |`. The size limits of messages do
+not apply to these files.
 """
 
 from __future__ import annotations
@@ -98,12 +99,16 @@ class AcceptorFile:
         self._written: set[str] | None = None
         """Names of the changes of view that this object has written or read; None before it has done either."""
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
-        """Digest of a roster that is on disk -> those of the files that it needs."""
+        """Digest of a stored roster -> its *chain*: the digests of a whole roster and of each change up to this one."""
         self._last: Roster | None = None
         """The roster that was written or read last. The next one is stored as a change of it."""
 
     def write(self, state: AcceptorState) -> None:
-        """Replace the state; it is on disk when this returns. Raises AcceptorStaleError, and keeps the older one."""
+        """Replace the state; it is on disk when this returns. Raises AcceptorStaleError, and keeps the older one.
+
+        New changes of view and rosters are written first, then the vote that refers to them. Unneeded files are deleted
+        last, so a crash at any point leaves a readable state.
+        """
         changes = {str(proven.decision.slot): proven for proven in state.view_changes}
         before = (self._written, set(self._chains))
         written = set(self._written or ())
@@ -113,9 +118,9 @@ class AcceptorFile:
                 self._write(self._views / name, _CHANGE, changes[name])
                 written.add(name)
         self._written = written
-        others = tuple(proven for name, proven in changes.items() if name not in written)
+        inline_changes = tuple(proven for name, proven in changes.items() if name not in written)
         try:
-            self._write(self._path, _STATE, replace(state, view_changes=others))
+            self._write(self._path, _STATE, replace(state, view_changes=inline_changes))
         except (OSError, WireError) as error:
             why = getattr(error, "strerror", None) or error
             raise AcceptorStaleError(f"{self._path.parent} cannot be written: {why}") from None
@@ -215,8 +220,10 @@ class AcceptorFile:
                 return None
             if (file_format := plain.get("format", 1)) > FORMAT:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
+            # `whole_decisions.VOTE_FORMAT` is the earlier format, in which each decision contains its roster.
             if file_format not in (FORMAT, whole_decisions.VOTE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {file_format}, and this Tessera reads format {FORMAT}")
+            # In a hosted run, detect a vote from a backup or a copy. An older release's vote has no stamp.
             if (stamp := self._stamp) is not None and path == self._path:
                 is_in_place = stamp.is_in_place(digest) if plain.get("stamped") else vote_files.looks_in_place(path)
                 self.is_copy = not is_in_place

@@ -4,6 +4,15 @@
 *listed*, which offers them to other members. `add` writes a received copy, and the last methods delete what is no
 longer needed. A *doubted* file is a listed one that is due to be verified again. A checkpoint that the run has *named*
 is one whose manifest's hash was decided or announced.
+
+Small files are verified before data files, since they have the hashes of the data:
+
+    t0000-c0000000050/manifest.json                          has the hash of each index
+    t0000-c0000000050/stage-0001/p0000-WRITER.index.json     has the hashes of one part's data files
+    t0000-c0000000050/stage-0001/p0000-WRITER-00000.distcp   data, listed only after its index
+
+A club's folder also has proofs, mail and the chunks of its members' texts. A file's `Place` is what its path tells:
+kind, checkpoint, stage and part. A `Blob` is a file's size and hash.
 """
 
 from __future__ import annotations
@@ -46,7 +55,7 @@ class Spared:
     resumed: CheckpointId | None = None
     """The checkpoint with which the run has begun."""
     abandoned: Collection[CheckpointId] = ()
-    """The checkpoints of earlier cuts that the training has given up. They are deleted like the run's own."""
+    """The checkpoints past which a club had rolled back before this run. They are deleted like the run's own."""
 
     def continues(self, id: CheckpointId) -> bool:
         """Whether a checkpoint is the run's own, or one that has led to its beginning."""
@@ -142,9 +151,11 @@ class KeptFolder:
                 self._unlist(path)
         listed = len(self.files)
         places = {path: place for path in unlisted if (place := place_of(path)) is not None}
+        # First the small files: by kind, and within a kind the newest checkpoint first.
         new = sorted(sorted(places, reverse=True), key=lambda path: places[path].kind)
         budget = self._verify_new({path: places[path] for path in new if places[path].kind is not Kind.DATA}, budget)
         self._manifests = {id: entry for id, entry in self._manifests.items() if id.manifest in self.files}
+        # Then delete what contradicts the manifests, up to the newest that the run has named. Data files come last.
         for id, (manifest, digest) in self._manifests.items():
             if id in named or (named and id < max(named)):
                 self._follow(manifest, digest, named.get(id, digest))
@@ -240,6 +251,7 @@ class KeptFolder:
                 manifest = parse_manifest(data)
                 self._manifests[place.checkpoint] = replace(manifest, id=place.checkpoint), manifest.digest
         except ValueError, IndexError:
+            # A data file that fails against a wrong index may itself be good, so it stays on the disk.
             if place.kind is not Kind.DATA or f"{place.part}.index.json" not in self._wrong_indexes(place.checkpoint):
                 self._discard(path)
         else:
@@ -272,7 +284,7 @@ class KeptFolder:
                 self._unlist(name)
 
     def _wrong_indexes(self, id: CheckpointId | None) -> list[str]:
-        """Return the indexes that contradict their manifest. Good data must not be deleted because of such a one."""
+        """Return the listed indexes whose hashes differ from those in the checkpoint's manifest."""
         if id is None or id not in self._manifests:
             return []
         stages = self._manifests[id][0].stages
@@ -315,7 +327,10 @@ class KeptFolder:
                     (self.path / path).parent.rmdir()
 
     def mark_handed_over(self, *, is_done: bool) -> None:
-        """Tell the command with which this member leaves whether others have its files. All have to be listed."""
+        """Write or delete the marker by which a leaving member's command learns that others have its files.
+
+        It is written only if the last scan has listed every file, since `is_done` covers only listed ones.
+        """
         if is_done and self._scanned is not None:
             self.store.create(HANDED_OVER, b"1")
         else:

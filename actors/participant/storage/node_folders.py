@@ -4,6 +4,7 @@ Other processes have these functions run on the node, for example through `MeshA
 
     COPIES/origin                       the driver's folder, for which these checkpoints are meant
     COPIES/<participant>/t0000-c.../    a store that the participant keeps
+    COPIES/.pinned/t0000-c.../          hard links to the checkpoint that is being copied; see `pin`
 
 `COPIES` is named by `checkpoint.copies`. A node that sees the driver's folder has it in there, below `.nodes`. Any
 other node has it in its state folder. The functions raise OSError.

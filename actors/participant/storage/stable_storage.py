@@ -1,6 +1,12 @@
 """What outlives the process of a participant: its Paxos acceptor state, and that its run has begun.
 
 "Stable storage" is the term of the Paxos papers: an acceptor answers only after its promise is written there.
+
+If the disk refuses a state, there are two cases:
+
+- Usually `may_send` holds back every message that would bind this voter, and tries the write again.
+- A participant that its driver replaces first calls `ban_restart`. If that succeeds, no later process will read the
+  outdated file, so this one goes on voting from memory (`_is_last_process`).
 """
 
 from __future__ import annotations
@@ -90,6 +96,7 @@ class StableStorage:
         self._is_last_process = False
         self._first_timeline = first_timeline
         with contextlib.suppress(OSError, ValueError):  # it is missing, or names no timeline
+            # A resumed run reuses the folder, so delete the vote and the marker of the earlier run.
             if self._began is not None and int(self._began.read_text()) < first_timeline:
                 self.forget()
                 self._began.unlink()
@@ -124,7 +131,7 @@ class StableStorage:
                 if not self._began.stat().st_size:
                     with atomic_write(self._began) as file:
                         file.write(str(self._first_timeline).encode())
-                self._begun = True  # not before, or the next run would take this one's vote for its own
+                self._begun = True  # only now: with an empty file, a resumed run would reuse this vote
         except OSError as error:
             if not self._reported:
                 self._report(RunStartNotSaved(self._name, str(error)))
@@ -177,6 +184,7 @@ class StableStorage:
         """Whether the disk has all that a message binds this participant to. If not, the disk is tried again first."""
         if self._unsaved is None or self._is_last_process:
             return True
+        # A `Decided` with a single vote is this voter's own vote, so it binds like the others.
         if not (isinstance(message, BINDING) or (isinstance(message, Decided) and len(message.proof.votes) == 1)):
             return True  # a decision of several voters rests only on votes that were sent
         self.save(self._unsaved)
