@@ -9,6 +9,16 @@ timeouts.
 A *verdict* is a signed statement that a member is dead. A member refutes a suspicion or a verdict by publishing its
 record with a higher *incarnation* number. A reporter whose verdicts were disproved is *doubted* (`state/voices.py`):
 its reports only cause a probe.
+
+A verdict from another member is believed, except in these cases (`mark_dead`):
+
+- It is about an older incarnation, and is ignored.
+- Its reporter is doubted, or is a *stranger* (an open run's contributor) who accuses a non-stranger.
+- It was made on the other side of a partition that has just healed. The subject is then told, and probed.
+
+Any other verdict is believed even if its subject has just answered this member. This member may then sign a statement
+of that answer (`_contradict`), which helps to disprove the verdict later. A report's *evidence* is `SILENT` (no
+answer), or `REFUSED` (the machine refuses connections, so only the process is gone).
 """
 
 from __future__ import annotations
@@ -178,6 +188,7 @@ class FailureDetector:
         reporter = statement.reporter
         silent = statement.evidence is Evidence.SILENT
         needed = 1 + context.profile.confirmations
+        # Further reports of silence change nothing once there are enough. Refusals may still shorten the suspicion.
         has_enough_reporters = silent and len(suspicion.reporters) >= needed and reporter != context.local_id
         if has_enough_reporters or not suspicion.add(reporter, statement.evidence):
             context.broadcasts.heard(subject, reporter)
@@ -240,6 +251,7 @@ class FailureDetector:
         subject = statement.subject
         record = context.table.records[subject]
         departure = context.table.departed.get(subject)
+        # A repeat of a known verdict counts toward ending its broadcast.
         if departure is not None and departure.statement and departure.incarnation == statement.incarnation:
             context.broadcasts.heard(subject)
         if statement.incarnation < record.incarnation:
@@ -269,6 +281,7 @@ class FailureDetector:
         reporter = verdict.reporter
         if verdict.evidence is not Evidence.SILENT:
             return False
+        # The reporter still counts as dead here, while the subject has been heard since that death.
         if (departure := context.table.departed.get(reporter)) is not None:
             return context.heard_at.get(verdict.subject, -math.inf) > departure.since
         return context.now < self._merging_until.get(reporter, -math.inf)

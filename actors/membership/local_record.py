@@ -98,6 +98,7 @@ class LocalRecord:
         if record.digest == local.digest or context.leaving or context.now < self._raised_at + _MIN_RAISE_S:
             return
         self._raised_at = context.now
+        # If the record is another process's, move this process's generation above it, too.
         if record.generation != self._generation:
             self._generation = record.incarnation + 1
         context.report(IncarnationRaised(record.incarnation))

@@ -10,7 +10,10 @@ different hash. A *digest* lists the version of every record that the sender kno
 
 memberlist sends its whole state each time.
 
-A digest also has an entry for each of up to 256 buckets of revocations, with a hash in place of the incarnation.
+Revoked invitations are compared in up to 256 *buckets*, each with one entry in the digest:
+
+    member   | first 8 bytes of its id   | incarnation u64             | 1 if dead or left, else 0 |
+    bucket   | "revoked" and one byte    | hash of its revocations u64 | 0                         |
 """
 
 from __future__ import annotations

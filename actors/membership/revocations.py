@@ -87,6 +87,7 @@ class Revocations:
             return "revoked"
         if self._expelled.intersection(_revoked_by(record)):
             return "revoked"
+        # One ticket can certify any number of keys, so limit how many of them enter the view.
         if record.ticket and not table.is_live(record.peer_id):
             others = sum(table.records[peer].ticket == record.ticket for peer in table.live)
             return "ticket-crowded" if others >= MAX_CANDIDATES else ""
@@ -94,7 +95,10 @@ class Revocations:
 
 
 def _revoked_by(record: MemberRecord) -> tuple[str, str]:
-    """Return the names whose revocation removes a member: its own, and that of the delegate that made its ticket."""
+    """Return the names whose revocation removes a member: its own, and that of the delegate that made its ticket.
+
+    A *delegate* is a person whom the owner lets make tickets. The name `ada_bob` is that of a ticket made by `ada`.
+    """
     return record.name, record.name.partition("_")[0]
 
 

@@ -134,6 +134,7 @@ class StatementHandler:
             self._replace(record)
         elif record.incarnation < newest:
             context.refused["stale"] += 1
+        # From here on, the incarnations are equal. Such a record does not bring a departed member back.
         elif departure is not None:
             if departure.statement is None:
                 context.broadcasts.heard(peer)

@@ -74,7 +74,11 @@ def complete(
     founders: Mapping[str, int] | None = None,
     holders: Callable[[int], int] = lambda stage: 0,
 ) -> bool:
-    """Return whether a run can begin: each stage has `replicas + holders(stage)` members, and no founder is absent."""
+    """Return whether a run can begin: each stage has `replicas + holders(stage)` members, and no founder is absent.
+
+    `holders` is `LayoutConfig.holders_of`: the further members with which a stage of an open run begins, which hold its
+    state. It returns 0 in other runs.
+    """
     counts = Counter(member.stage for member in first_members(core, founders))
     are_stages_full = all(counts[stage] >= replicas + holders(stage) for stage in range(stages))
     return are_stages_full and counts.total() >= len(founders or ())

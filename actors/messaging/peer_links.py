@@ -3,6 +3,9 @@
 Gossip says which participants there are, and the transport which links are up. From both, the protocol learns which
 peers it can work with: `PeerLinks` sends it `PeerUp` and `PeerLost`, and queues its outgoing messages. In a large mesh,
 an unused link is on *standby*: it has no connection until a message is sent, and its peer is presumed to be up.
+
+`PeerLost` has two strengths. After `down`, only the link is lost, and it may form again. With `gone`, gossip has
+declared the peer dead, has seen it leave, or has long not listed it.
 """
 
 from __future__ import annotations
@@ -144,6 +147,7 @@ class PeerLinks:
         before = self._peers
         self._peers = peers
         on_standby = self._transport.set_members(peers)
+        # The transport closes the link of a peer that has gone or moved without calling `down`, so report those here.
         replaced = {peer for peer, old in before.items() if peer not in peers or not keeps_link(old, peers[peer])}
         for peer_id in sorted(self._up & (replaced | (peers.keys() - before.keys()))):
             self.down(peer_id, "its address has changed" if peer_id in peers else "it is not in the view any more")

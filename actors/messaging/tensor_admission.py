@@ -6,6 +6,18 @@ objects. `wrong_values` then looks at those that have arrived. Every check retur
 
 Activations and their gradients cross a stage's boundary. Averaging and state transfers send *chunks* of a stage's flat
 gradient or state. *Columns* are further per-token values that travel with the labels.
+
+`check` tells these kinds of message apart:
+
+    message                       sender             tensors
+    chunk of a file or snapshot   any peer           bytes
+    Forward                       previous stage     inputs, labels [B, T], (counted tokens [B]), (columns [B, T, W])
+    Backward                      next stage         the gradient of this stage's output
+    GradientSlice, StateChunk     a replica          one chunk of float32, or bytes if averages are quantized
+    CopiedPass, RequestedChunk    see their classes  an extension's copy of a pass, or a chunk that was asked for
+
+B is the microbatch size, and T is `seq_len` or a shorter, *trimmed* length. The *counted tokens* are the number of the
+step's tokens that count for the loss. They are sent if not all tokens count, or if there are columns.
 """
 
 from __future__ import annotations
@@ -134,7 +146,7 @@ class TensorAdmission:
         """Return why a message with these tensors is not expected, None if it is. `step_id`: of the step under way."""
         stage = self._stage_of(peer_id)
         transfer = transfer_kind(message)
-        if transfer is TransferKind.FILE:  # it is sealed, so it may come from any stage
+        if transfer is TransferKind.FILE:  # a keeper has files of other stages, too
             fits = all(spec.dtype == "uint8" and math.prod(spec.shape) <= FILE_CHUNK_BYTES for spec in specs)
             return None if fits and self._spec.checkpoint.keepers else f"{_listed(specs)} is no chunk of a file"
         if transfer is TransferKind.SNAPSHOT:
@@ -142,9 +154,11 @@ class TensorAdmission:
             return None if fits and self._spec.copies_snapshots else f"{_listed(specs)} is no chunk of a snapshot"
         if stage is None:
             return "the sender serves no stage"
+        # An extension judges the tensors of its own messages.
         if specs and not isinstance(message, Message):
             owner = self._owner(message)
             return "nothing in this run takes them" if owner is None else owner.check(stage, message, specs)
+        # A run that only serves still sends a stage's state to newcomers.
         if not self._spec.trains and specs and not isinstance(message, StateChunk):
             return "this run does not train"
         own_stage = self._spec.stage.index
@@ -269,6 +283,8 @@ class TensorAdmission:
             return None
         if (columns := columns_in(tensors)) is not None and not are_finite(columns_of(self._spec.train), columns):
             return "a column has a value that is not finite"
+        # The step counts at least this microbatch's tokens, and at most all its positions. Each sample repeats the
+        # number.
         least = max(1, loss_terms(self._spec.train, labels))
         most = positions(self.settings().train, message.purpose)
         fits = least <= counted <= most and bool((tensors[len(inputs) + 1] == counted).all())
@@ -286,6 +302,7 @@ class TensorAdmission:
         """Check a chunk of the stage's state, or of a gradient or average, which may be rounded to fewer bits."""
         is_state = isinstance(message, StateChunk) and message.part is TransferKind.STATE
         length = self.state_length if is_state else self.gradient_length
+        # A step that calibrates the codec or scores the reference model sums another vector, and never quantizes it.
         if length and not is_state and self._spec.codec_steps.prepares(_averaged_step(message)):
             length = self._spec.prepared_values(_averaged_step(message))
         elif length and not is_state and self._spec.averaging.bits < 32:

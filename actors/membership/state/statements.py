@@ -6,6 +6,13 @@ failure statement names and is signed by its reporter. `StatementSigner` verifie
 Gossip passes statements through third members, so each must prove who made it. `wire` is a statement as it travels,
 with its signature. A *credential* is the certificate chain that ties a member's key to the run's owner, and a *ticket*
 is an invitation with which a machine certifies its own key.
+
+On the wire, each statement is a msgpack array. `body` is msgpack too, and is signed after a hash of the run's id:
+
+    [1, body, signature, credential]   record       body: key, name, stage, addresses, ... (see `sign_record`)
+    [2, body, signature]               failure      body: subject, incarnation, state, evidence, reporter
+    [3, body, signature]               answer       body: subject, incarnation, reporter
+    [4, name, signature]               revocation   the owner signs "revoke NAME" in place of a body
 """
 
 from __future__ import annotations
