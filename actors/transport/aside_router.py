@@ -4,6 +4,10 @@ An *aside* is such a message: gossip, a request to dial, or a renewed certificat
 pairs of members have no open link. An aside then travels in a signed *envelope* through *relays*, which are members
 with a reachable address; `overlay/` chooses the route. `TcpTransport` calls `tell` to send one, and `on_envelope` for
 each that arrives.
+
+A mesh has one of three sizes. In a small one, every pair keeps a link, and no envelope is needed. With
+`table.uses_overlay`, only links to relays are kept. With `table.is_crowded`, even a gossip connection to each member
+would be too many, so gossip shares the links that are up.
 """
 
 from __future__ import annotations
@@ -69,9 +73,13 @@ class Envelopes:
             raise WireError("bad-envelope", f"{envelope.sender[:8]} has not signed it")
 
     def admits(self, envelope: Envelope, now: float, times: int = 1, *, from_sender: bool = False) -> bool:
-        """Count a checked envelope, and return whether it has come at most `times` times and its sender is in budget.
+        """Count a checked envelope, and return whether to handle it: False for a replay, or if its sender floods.
 
-        A repeat costs its sender only if it comes `from_sender`, since others can repeat an envelope.
+        times: how often one envelope is admitted. That is once at its receiver, and may be more often at a relay, since
+        the sender sends a copy toward each relay of the receiver.
+
+        from_sender: whether it comes straight from its sender. Only then is a repeat charged to the sender's budget of
+        work, since any relay could repeat an envelope.
         """
         admissions_left = self._opened.setdefault(envelope.sender, {})
         number = envelope.number
@@ -130,6 +138,7 @@ class AsideRouter:
         """Send gossip to a member, unless a connection to its address is the better way; return whether it was sent."""
         if self.table.is_crowded and self.table.is_linked(peer_id):
             return self.tell(peer_id, LinkGossip(data))
+        # Dial a member with an address, unless this participant has none in a large mesh: it then uses its relays.
         if has_address and (not self.table.uses_overlay or self.table.own_id in self.table.overlay.public):
             return False
         if has_address and not self.table.overlay.answering_relays(self.table.own_id, self.table.quiet_s):
@@ -159,9 +168,9 @@ class AsideRouter:
         try:
             self.envelopes.check(envelope)
             from_sender = source == envelope.sender
-            source = envelope.sender
+            source = envelope.sender  # the signature is valid, so further errors are the sender's
             is_for_another = envelope.to != self.table.own_id
-            if is_for_another and not envelope.hops_left:  # it must not count for a copy that can still arrive
+            if is_for_another and not envelope.hops_left:  # drop it uncounted, as another copy may get further
                 return
             times = self.table.overlay.max_passes if is_for_another else 1
             if not self.envelopes.admits(envelope, asyncio.get_running_loop().time(), times, from_sender=from_sender):

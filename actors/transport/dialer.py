@@ -2,8 +2,13 @@
 
 A link has two *lanes* (control and bulk), each with one connection. Whenever a lane needs one, its `Redial` calls
 `Dialer.dial` through the transport. That opens a TCP connection, does the TLS handshake, and exchanges *hellos*: the
-first messages, which name the run, the lane and how many messages have arrived. A peer without an address is asked to
-dial this participant instead.
+first messages, which name the run, the lane and how many messages have arrived.
+
+`dial` has three cases:
+
+- The peer has an address, and is dialled there. If that fails other than by a refusal, a relay is tried.
+- The peer has none, but this participant has. The peer is asked to dial, and this attempt ends.
+- Neither has one (`relayed.hidden` says so of this participant). Only a relay can connect them.
 """
 
 from __future__ import annotations
@@ -117,6 +122,7 @@ class Dialer:
         try:
             if connection.peer_id != link.peer.peer_id:
                 detail = f"{link.peer.name} at {link.peer.address} is {connection.peer_id[:8]}"
+                # At the address of a club's relay, another member may rightly answer, so that counts as no fault.
                 if link.peer.address not in self.known.shared:
                     self.refusals.count("wrong-identity", f"{detail}, not {link.peer.peer_id[:8]}", connection.peer_id)
                 return False

@@ -4,6 +4,13 @@
 other goes on *standby* when unused: it closes its connections, and dials again for the next message. A large mesh keeps
 permanent links only to *relays*, members with an address that forward short messages (`overlay/`). `OpenConnections`
 maps each open connection to its link and lane.
+
+The number of other members decides what is kept (`LinkProfile` has both limits):
+
+- Below `full_mesh`, all links are permanent.
+- From `full_mesh` on (`uses_overlay`), only those to this participant's relays are.
+- Above `max_links` (`is_crowded`), each tick also closes the links beyond the limit. A relay with too many sends
+  `RelayFull` to some members, which then move to another relay (`on_full`).
 """
 
 from __future__ import annotations
@@ -56,6 +63,7 @@ class LinkTable:
         """Links that are not on standby, or were not a moment ago."""
         self.on_tick: Callable[[], None] = lambda: None
         self._silent: set[str] = set()
+        """The members that do not answer. If one is this participant's relay, links to further relays are kept."""
         self._kept = KeptLinks(own_id, profile.max_links, random.Random())
         self._warned_at = -math.inf
         self._loop = asyncio.get_running_loop()

@@ -6,6 +6,13 @@ of one process may run in different event loops, as participants of a simulation
 Tests and simulations use it in place of `TcpTransport`. Each participant has a `MemoryTransport`, and one `MemoryHub`
 stands for the network between them. The hub's `LinkConditions` decide the delays, losses and partitions. A *bulk*
 message is one of the link's lane for tensors.
+
+A link's state exists twice. `MemoryHub.link_between` says whether it could work now, and a transport's `_up` has what
+that transport has noticed. After each change, the hub calls `update_links`, which schedules `_update_link` after the
+delay of `notice_s`. A restarted peer is a new `MemoryTransport` with the same id, so these methods compare objects, not
+ids.
+
+    send -> _transmit (the delay of the conditions, or the carrier) -> the receiver's take -> _Inbox -> on_message
 """
 
 from __future__ import annotations
@@ -213,6 +220,7 @@ class MemoryGossip:
         self._carry("", self._hub.peer_at(address.removeprefix(_PREFIX)), address, data)
 
     def _carry(self, known_as: str, peer_id: str, address: str, data: bytes) -> None:
+        """Deliver gossip to `peer_id`. A failure is reported for `known_as`, which is empty for `contact`."""
         conditions = self._hub.conditions
         other = self._hub.process(peer_id)
         if other is None:
@@ -330,6 +338,7 @@ class MemoryTransport:
         self.gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
         self._sent = SentCounter()
         self._uploaded_at = 0.0
+        """When the last bulk message will have left the simulated uplink."""
         self.transfers = TransferTime()
         self._members: dict[str, Peer] = {}
         self._up: dict[str, MemoryTransport] = {}

@@ -11,6 +11,12 @@ the other side can be sure to reach its peer, so it opens the streams of both di
 
 A stream takes the path of its bulk connection: to the same address, or by a further call through the `tessera relay`.
 A link that a participant relays has no streams. Neither do participants with a limited rate take part.
+
+    the dialler wants to send    on_offer, later _open(sends=True) -> _dial -> the peer's accept
+    the acceptor wants to send   StreamsWanted -> the dialler's on_wanted -> _dial -> accept
+
+`sends` is True if this participant sends the tensors, and `hello.sends` if the hello's author does. A connection with a
+`LineHello` is no stream, but a bandwidth test of `tessera doctor`, which `LineTests` serves.
 """
 
 from __future__ import annotations
@@ -162,6 +168,7 @@ class StreamOpener:
         if link is None:
             raise WireError("not-a-member", f"it {NOT_A_MEMBER}")
         bundle = link.lanes[Lane.BULK].bundle
+        # A bundle with an address is one whose streams this side dials, so it takes none from the peer.
         if bundle is None or bundle.address is not None or bundle.token != hello.token:
             return
         sends = not hello.sends
@@ -175,6 +182,7 @@ class StreamOpener:
         """Whether the limits allow a bundle one more stream in a direction, whatever the demand."""
         if len(self._streams) + len(self._dials) >= MAX_STREAMS_IN_ALL:
             return False
+        # Streams that are being given back are still open, and count.
         leaving = len(bundle.sender.open_streams) - len(bundle.sender) if sends else 0
         most = self._profile.max_streams
         if bundle.connection.path is not Path.DIRECT:

@@ -8,6 +8,12 @@ Each connection begins with a *hello* from both sides. This module accepts or re
 membership) and passes the connection to the link of its peer. A fast bulk lane gets parallel *streams* beside its
 connection; see `streams`. *Asides* are short messages for the transport itself, and a *shaper* limits or delays what is
 sent.
+
+    sending     send -> PeerLink.send -> the lane's Outbox -> LinkLane.pump -> Connection.write
+    receiving   Connection -> admit (tensors only) -> on_frame -> PeerLink.on_message -> deliver -> the owner
+
+A connection's `path` is direct unless routers are in the way. An extension then leads it through a *relay*, which is
+another member or a `tessera relay` server (the connection is then *tunnelled*), or punches a path through the routers.
 """
 
 from __future__ import annotations
@@ -375,12 +381,17 @@ class TcpTransport:
         connection.connection_made(transport)
 
     def on_hello(self, connection: Connection, hello: Hello) -> None:
-        """Accept or refuse a connection."""
+        """Accept or refuse a connection whose peer has sent its hello.
+
+        If this participant has dialled, the hello answers its own. If the peer has dialled, this side now sends its
+        hello, and then perhaps an offer of streams. Both must be written before `link.attach`, which starts the lane's
+        messages.
+        """
         if connection.peer_id in self._blocked:
             connection.abort("blocked by fault injection")
             return
-        entry = self._connections.place_of(connection)  # None unless the connection was dialled here
-        dialled_lane = entry[1] if entry is not None else None
+        dialled_for = self._connections.place_of(connection)  # None unless the connection was dialled here
+        dialled_lane = dialled_for[1] if dialled_for is not None else None
         refusal = check_hello(self._hello, hello, connection.peer_id, self._peer_id, self._table.members, dialled_lane)
         link = self._links.get(connection.peer_id)
         if refusal is None and (link is None or self._closing):
@@ -388,7 +399,7 @@ class TcpTransport:
         if (
             refusal is None
             and link is not None
-            and link.is_redundant(connection, hello.lane, dialled=entry is not None)
+            and link.is_redundant(connection, hello.lane, dialled=dialled_for is not None)
         ):
             refusal = Refusal(NOT_READY, "there is another connection")
         if refusal is not None or link is None:
@@ -398,13 +409,13 @@ class TcpTransport:
             connection.send_now(refusal)
             connection.close(refusal.detail)
             return
-        if entry is None:
+        if dialled_for is None:
             if connection.is_tunnelled:
                 connection.send_now(Tunnelled())
             connection.send_now(link.hello(hello.lane))
             self._connections.assign(connection, link, hello.lane)
         connection.accept(hello, self._max_payload)
-        if entry is None and self._may_have_streams(connection):
+        if dialled_for is None and self._may_have_streams(connection):
             self._streams.offer(link, connection)
         # The link's old connection was silent or is being replaced, so the gossip connection may be dead too.
         if self._gossip is not None and (link.is_silent or link.lanes[hello.lane].connection is not None):
@@ -430,6 +441,7 @@ class TcpTransport:
         if not (connection.is_dialled and self._may_have_streams(connection)):
             return
         relay = connection.called_through
+        # Streams go where the connection went: to the peer's address, or by further calls through the same relay.
         if relay is None:
             self._streams.on_offer(link, connection, offer)
         elif not relay.peer_id:  # a `tessera relay`; a participant has too few connections and too little uplink
@@ -473,7 +485,9 @@ class TcpTransport:
         if (link := self._connections.link_of(connection)) is not None:
             if error.reason == "bad-ack":
                 link.end_session(error.detail)
-            elif error.reason != "bad-piece" and not connection.has_undelivered:  # or another message would be skipped
+            # Count the malformed message as received, so that the peer skips it. If earlier messages still wait for
+            # their payloads, that count would make the peer skip one of those instead.
+            elif error.reason != "bad-piece" and not connection.has_undelivered:
                 link.count_received(connection, 0)
 
     def on_bytes(self, connection: Connection, nbytes: int) -> None:

@@ -9,6 +9,16 @@ The accept loop does not use asyncio's servers, because they hide failed handsha
 Anybody can connect. A silent connection costs a socket, and a TLS handshake about a millisecond of the processor. Both
 are shared fairly: each source address gets as much as any other, and addresses from which members have connected keep
 their places when many others come.
+
+A connection passes these limits, and its first byte then decides who takes it:
+
+    accepted -> within CONNECTS_PER_S -> waits in `_silent` -> first byte, within HANDSHAKES_PER_S
+        0x16          TLS handshake (waits in `_shaking`), then a `Connection`
+        STREAM_BYTE   the same wait, but `stream` does the handshake
+        RELAY_BYTE    `relay` forwards it to another member
+
+Most connections come from a listening socket. Two kinds do not: one that is *tunnelled* through a `tessera relay`
+(`take`), and one that this participant has opened itself, but whose other side speaks first (`adopt`).
 """
 
 from __future__ import annotations
@@ -346,7 +356,8 @@ class Acceptor:
 
     def _ended(self, incoming: _Incoming, task: asyncio.Task[None], *, relays: bool) -> None:
         incoming.task = None  # its error refers to `incoming`; such a cycle would keep the buffers of TLS for minutes
-        if relays and task.cancelled():  # perhaps before it began. asyncio owns the socket of a TLS handshake
+        # A relay's task may be cancelled before it began, with its socket open. asyncio owns that of a TLS handshake.
+        if relays and task.cancelled():
             incoming.sock.close()
         self._end(incoming)
 

@@ -8,6 +8,18 @@ A connection starts with a hello from each side. When the owner has accepted the
 belongs to a lane of its peer's link. Messages wait until both lanes of the link are connected (`go_live`). Tensors are
 refused or admitted before memory is allocated for them (`admit`). The payloads of a bulk connection may arrive over
 parallel streams (`use_streams`); its messages are still delivered in order.
+
+Reading stops while `_pauses` has any of these reasons:
+
+    "memory", "work"   the intake: the peer's messages take too much memory, or are too many
+    "arrivals"         too many messages wait for payloads that come over the streams
+    "not live"         a message has come before the link's other lane is connected
+    "it is replaced"   the dialer is exchanging hellos over this connection's successor
+    "downlink"         the shaper paces the reading
+    "blocked"          fault injection
+
+A *striped* frame has only its header on this connection, and its payload on the streams. It waits in `_arrivals` until
+the payload is complete, and all later messages wait behind it.
 """
 
 from __future__ import annotations
@@ -313,6 +325,7 @@ class Connection(asyncio.BufferedProtocol):
     def admit(self, message: object, specs: tuple[TensorSpec, ...]) -> str | None:
         """Accept only a hello or a refusal first; afterwards ask the owner."""
         if self.hello is None:
+            # A peer that was dialled through a `tessera relay` says so with `Tunnelled`, ahead of its hello.
             if not (isinstance(message, Hello | Refusal) or (isinstance(message, Tunnelled) and self.is_dialled)):
                 raise WireError("no-hello", f"{type(message).__name__} arrived before the hello")
             return None

@@ -153,7 +153,10 @@ def dial_blocking(context: ssl.SSLContext, host: str, port: int, timeout_s: floa
 async def _connect(
     addresses: Sequence[str], buffer: int | None, errors: list[OSError], *, shared: bool
 ) -> socket.socket:
-    """Race the direct way against the proxies, and remember a proxy that wins. Failures are added to `errors`."""
+    """Race the direct way against the proxies, and remember a proxy that wins. Failures are added to `errors`.
+
+    The direct way normally starts first. For `PROXY_FIRST_S` after a proxy has won for this host, the proxies do.
+    """
     direct: list[str] = []
     attempts: list[_Attempt] = []
     for address in addresses:
@@ -189,7 +192,11 @@ def last_way(address: str) -> str:
 
 
 def _failure(errors: Sequence[OSError]) -> OSError:
-    """Return the error that stands for all ways. A refusal of the direct one keeps its class, as without a proxy."""
+    """Return one error for the failures of all ways.
+
+    It is a ConnectionRefusedError if the direct connection was refused, or if every proxy reports a refusal. Callers
+    conclude from that class that the peer's process has ended.
+    """
     of_proxies = [error for error in errors if isinstance(error, ProxyError)]
     of_direct = next((error for error in errors if not isinstance(error, ProxyError)), None)
     if not of_proxies:

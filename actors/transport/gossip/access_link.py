@@ -100,6 +100,9 @@ class OutsideHost:
     def observed(self, peer_id: str, host: str) -> None:
         """Record the host from which a peer sees this participant, and move to it if enough peers agree.
 
+        For example, this participant advertises 203.0.113.5, and peers A and B have seen that host. When both later
+        report 203.0.113.9, `moved` is called. A report of the new host from C, which never saw the old one, is ignored.
+
         Raises ValueError for a host that cannot be true.
         """
         same_version = (ipaddress.ip_address(host).version == 6) == (":" in self._host)

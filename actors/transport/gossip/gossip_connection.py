@@ -6,6 +6,10 @@ into frames, and calls the owner for each. Besides gossip, a peer may ask for a 
     u8 kind | u24 length | bytes       kinds: see `FrameKind`
 
 A frame and its TLS record fit one segment. Nothing is acknowledged or sent again, because gossip may be lost.
+
+Not every peer is a member. A command on a machine with a certificate may connect just to ask for its own address
+(OBSERVE), whether it can be reached (DIAL_BACK), its bandwidth (SPEED), or how a hosted run starts (NOTICE). Until the
+hello is `accepted`, only HELLO, REFUSAL and BYE are allowed.
 """
 
 from __future__ import annotations
@@ -109,6 +113,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         self.agreed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._observations = 0
+        """The number of OBSERVE and NOTICE requests that were answered; see `MAX_OBSERVATIONS`."""
         self._asked = False
         """The peer was asked what it observes, and has not answered."""
         self._free_bytes = 0
@@ -206,7 +211,8 @@ class GossipConnection(asyncio.BufferedProtocol):
             self._malformed(error)
         free = min(nbytes, self._free_bytes)
         self._free_bytes -= free
-        if self.is_asked:  # one request has no signed statements, and would take seconds at the rate of gossip
+        # A NOTICE request is not charged: it has no signed statements, and would take seconds at the rate of gossip.
+        if self.is_asked:
             free = nbytes
         self._owner.gossip_read(self, nbytes - free)
 

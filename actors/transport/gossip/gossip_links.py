@@ -64,7 +64,7 @@ class GossipDetour(Protocol):
         """Return the members that gossip reaches over a link, if it cannot have a connection to all others."""
 
     def surplus(self, connected: Sequence[str], most: int) -> list[str]:
-        """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
+        """Return the members to disconnect, from the front of `connected`, so that `most` peers stay connected."""
 
     def on_envelope(self, source: str, envelope: Envelope) -> None:
         """Take an envelope that a peer has passed on."""
@@ -99,6 +99,7 @@ class GossipLinks:
         self._random = random.Random(shape.seed if shape is not None else 0)
         self._loop = asyncio.get_running_loop()
         self._links: dict[str, list[GossipConnection]] = {}
+        """Peer id -> its accepted gossip connections (not its data link). The first is used; others are duplicates."""
         self._queues: dict[str, deque[tuple[FrameKind, bytes]]] = {}
         """peer id or address -> messages that wait for the connection"""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -234,7 +235,12 @@ class GossipLinks:
             self._unreachable(peer_id, addresses[0], refused)
 
     async def _try(self, address: str, peer_id: str) -> tuple[GossipConnection | None, bool]:
-        """Dial once. Returns the connection, or None and whether the machine refused it."""
+        """Dial once. Return the connection, or None and whether the machine refused it.
+
+        `peer_id` is empty for `contact`, which takes any member that answers. That may be this participant itself,
+        whose connection is closed. At a *shared* address, that of a club's relay, different members answer at different
+        times, so an unexpected identity is no fault there.
+        """
         connection: GossipConnection | None = None
         try:
             async with asyncio.timeout(self._profile.dial_s):
@@ -337,7 +343,7 @@ class GossipLinks:
         self.make_room()
 
     def make_room(self) -> None:
-        """In a large mesh, close the connections that were used longest ago, as far as links need their places."""
+        """In a large mesh, close the least recently used connections, since they share `max_links` with data links."""
         used_at = {
             peer: max(first.used_at, first.heard_at)
             for peer, (first, *_) in self._links.items()
@@ -357,7 +363,7 @@ class GossipLinks:
     def _close_duplicates(self, peer_id: str) -> None:
         links = self._links.get(peer_id, [])
         for connection in links[1:]:
-            if not connection.is_asked:  # a command's connection closes itself after the answer
+            if not connection.is_asked:  # a command that is sending a NOTICE request closes it after the answer
                 connection.close()
 
     def _close_idle(self) -> None:

@@ -3,6 +3,10 @@
 The links report each interval in which bytes of a tensor were leaving or arriving. From these, `LineTime` estimates the
 bandwidth of this participant's own *line*, its uplink or downlink, apart from the slowness of its peers. *Fading*
 halves the weight of all earlier transfers, so that the estimates follow changes.
+
+For example, 10 MB go to peer A in 1 s, and then 10 MB to peer B in 4 s. The line can do 10 MB/s, so it would have
+needed 2 of those 5 seconds: `own_share` is 0.4, and `bytes_per_s` is 10 MB/s. The step profiler (`shards/profiler.py`)
+reads these estimates, and calls `fade`.
 """
 
 from __future__ import annotations
@@ -64,8 +68,11 @@ class LineTime(BusyTime):
     def __init__(self) -> None:
         super().__init__()
         self._recent_s = 0.0
+        """The busy seconds, halved at each fading."""
         self._faded_at_s = 0.0
+        """The value of `seconds` at the last fading."""
         self._newest_bytes = 0
+        """The bytes since the last fading."""
         self._peers: dict[str, tuple[float, float]] = {}
         """Peer id -> recent bytes, and the seconds that they took."""
 

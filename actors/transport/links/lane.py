@@ -5,6 +5,10 @@ moves bytes from the lane's outbox to its connection, whenever a message is queu
 messages, such as state transfers, give way to all others, the *ordinary* ones. A bulk lane may also send large tensors
 over a *bundle* of parallel connections, its *streams*. A *shaper*, if there is one, limits the rate and pulls the bytes
 itself.
+
+A bulk lane also measures two things. The time in which ordinary messages wait to leave goes to `TransferTime`, for the
+estimate of the uplink: from the kernel's counters (`UploadWatch`), or else from the pauses between writes
+(`_count_wait`). The rate of acknowledged bytes goes to `StreamCount`, which decides how many streams to open.
 """
 
 from __future__ import annotations
@@ -232,7 +236,8 @@ class LinkLane:
 
     def _on_acked(self, bundle: Bundle, nbytes: int) -> None:
         """Use newly acknowledged bytes to measure the rate, and ask for more streams if it calls for them."""
-        if bundle.sender.queued_bytes > self.outbox.queued_bytes:  # the outbox would not bound that queue any more
+        # A peer that acknowledges unsent tensors would empty the outbox, and let the streams' queue grow without bound.
+        if bundle.sender.queued_bytes > self.outbox.queued_bytes:
             raise WireError("bad-ack", "a message was acknowledged before its tensors were sent")
         if self.streams:
             bundle.connection.on_streamed(nbytes)

@@ -100,7 +100,16 @@ class LinkHost(Protocol):
 
 
 class PeerLink:
-    """Both lanes to one member."""
+    """Both lanes to one member.
+
+    `TcpTransport` (`_host`) calls `attach` for each connection whose hello it has accepted. A lane may have two
+    connections for a moment: the one in use, and a `pending` one that was dialled here and awaits the peer's hello.
+    That happens when both sides dial at once, when the peer is silent, or when a direct path replaces a relayed one.
+    `is_redundant` makes both sides keep the same connection.
+
+    A *permanent* link stays connected without messages. Any other goes on standby once it has been unused for
+    `standby_s`, or for `_SURPLUS_S` if one side wants to be rid of it.
+    """
 
     def __init__(
         self, peer: Peer, host: LinkHost, shaper: Shaper | None, uplink: UplinkScheduler, *, dials: bool, cores: int = 1
@@ -150,11 +159,12 @@ class PeerLink:
         """Use a connection whose hello was accepted for its lane, instead of an earlier one. Raises WireError."""
         assert connection.hello is not None
         lane = self.lanes[connection.hello.lane]
-        if lane.pending not in (None, connection):  # its hello says how many messages had arrived before
+        # Abort a pending connection: its hello has a count of received messages that is about to be outdated.
+        if lane.pending not in (None, connection):
             lane.pending.abort("the peer was quicker")
         old = lane.disconnect()
         lane.connection = connection
-        if lane.lane is Lane.CONTROL:  # it may have another path
+        if lane.lane is Lane.CONTROL:  # the path may have changed, so measure the round trip anew
             self.lanes[Lane.BULK].shortest_ping_s = 0.0
             self._pinged_at = -math.inf
         if old is not None:
@@ -171,7 +181,9 @@ class PeerLink:
         dialled: whether this participant has dialled the new connection.
         """
         old = self.lanes[lane].connection
-        if dialled or not self._redial.first:  # what was dialled here was needed, or `attach` would have closed it
+        # Only the side with the smaller id refuses, and only connections that the peer has dialled. One that was
+        # dialled here is still needed, or `attach` would have aborted it.
+        if dialled or not self._redial.first:
             return False
         if old is None:
             return self.lanes[lane].pending is not None
@@ -189,6 +201,7 @@ class PeerLink:
         if any(not lane.live and lane.pending not in (None, lane.connection) for lane in self.lanes.values()):
             return  # the replacement's hello does not count the messages that wait, so the peer will repeat them
         (session,) = sessions
+        # Another session means that the peer has dropped its queues and counts, so this side does the same.
         if self._peer_session not in (None, session):
             self._restart("it restarted, or had given this link up", report=self._reported_up)
         if self.closed:
@@ -205,6 +218,7 @@ class PeerLink:
         for lane in self.lanes.values():
             connection = lane.connection
             if connection is not None and connection.hello is not None and not connection.live:
+                # The peer's count of received messages is valid only if it refers to this side's present session.
                 is_same_session = connection.hello.peer_session == self._own_session
                 lane.start(connection.hello.received if is_same_session else 0)
 
@@ -288,7 +302,7 @@ class PeerLink:
         return self._used_at
 
     def give_up_place(self) -> None:
-        """Close the connections soon, unless either side uses them."""
+        """Mark the link as surplus, and ping at once, which tells the peer. It closes unless either side uses it."""
         if not (self._surplus or self._permanent) and self._loop.time() - self._used_at >= _SURPLUS_S:
             self._surplus = True
             self._pinged_at = -math.inf

@@ -12,6 +12,12 @@ Background messages get their place in this order only when sending them starts.
 waits here, or in other outboxes as far as `may_begin` says. From then on they are like any other message.
 
 `put` waits while its budget is used up. Background messages have their own budget, so neither class blocks the other.
+
+    acknowledged and dropped | `_unacked`: started | `_unacked`: waiting      `_background`: no place in the order yet
+    <------ `_base` -------->|<----- `_next` ----->|
+
+With `_base` = 5 and `_next` = 3, eight messages have started. `resume(6)` drops one more, and starts again with the
+seventh.
 """
 
 from __future__ import annotations
@@ -222,7 +228,8 @@ class Outbox:
             raise WireError("bad-ack", f"{received} messages received, but {self._base} were acknowledged before")
         self._current.clear()
         self._unsequenced.clear()
-        # The hello of a connection that the peer had abandoned may have set `_next` back behind what it has.
+        # An earlier `resume`, for a connection that the peer had abandoned, may have reset `_next`. The peer can still
+        # have any message that was ever started, so check `received` against that count.
         self._ever_started = max(self._ever_started, self._base + self._next)
         self._next = self._ever_started - self._base
         self.ack(received)

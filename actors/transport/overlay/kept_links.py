@@ -69,8 +69,8 @@ class KeptLinks:
         self._kept = round(max_links * (1 - GOSSIP_SHARE))
         self._most = round(max_links * FULL_SHARE)
         self._avoided_until: dict[str, float] = {}
-        """The time until which no link is kept to each member, because one side is full; the one that was full last
-        comes last."""
+        """Member -> the time until which no link to it is kept, because one side is full. The newest entry comes
+        last."""
         self._refused_at: dict[str, float] = {}
         """Member -> when it was told that this relay is full."""
 
@@ -84,6 +84,7 @@ class KeptLinks:
         A home leaves it only if it can be reached through another one meanwhile.
         """
         may_leave = self._own_id in overlay.public or set(overlay.answering_relays(self._own_id, quiet_s)) - {relay}
+        # If the relay is the newest entry already, its message is a repeat.
         if not may_leave or relay in list(self._avoided_until)[-1:]:
             return False
         self._avoid(relay, now)
@@ -102,6 +103,13 @@ class KeptLinks:
 
     def surplus(self, overlay: Overlay, used_at: Mapping[str, float], silent: Set[str], now: float) -> Surplus:
         """Return which links to give up. `permanent` may change if any member is refused.
+
+        The links are ordered by their worth, and then cut twice. With `max_links` = 64:
+
+            | 52 stay (`_kept`) | 8 close unless needed | beyond 60 (`_most`): the same, and told "full" |
+
+        Only members for which this one is a relay or ring neighbour are told, since they would otherwise keep their
+        links.
 
         Args:
             overlay: of the present members.

@@ -6,6 +6,10 @@ chosen among its *candidates*. `AsideRouter` calls `route` at each hop of a shor
 Each relay has a place on a few rings, by a hash of its name, and keeps a link to both neighbours on each. A message
 goes to the neighbour that is nearest to its target on any ring (Space Shuffle; Yu and Qian, 2014). So a relay has the
 same few links to others however many they are, and a death or a join changes only those beside it.
+
+    home A -> one of A's relays -> ring neighbours, each nearer to the target -> each of B's relays -> home B
+
+A copy's `via` names the relay of B toward which it travels. For a relay, "candidates" are its ring neighbours.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ def relays_of_a_home(members: int, public: int) -> int:
 
 
 class RingOverlay(Overlay):
-    """An `Overlay` whose relays are linked only to ring neighbours. A second key with a relay's name is a home.
+    """An `Overlay` whose relays are linked only to ring neighbours.
+
+    Places follow from names, so of several keys with one name, only one is a relay. The others count as homes.
 
     Args:
         relays: the number of relays of each home.
@@ -83,10 +89,12 @@ class RingOverlay(Overlay):
         ranks = {relay: rank for rank, relay in enumerate(full)}
         if member in self._places:
             return set(candidates).difference(ranks).union(self.needed_links(member))
+        # A home prefers its candidates to other relays, and among them those that are not full.
         lost = silent & set(candidates)
         usable = self._highest(member, {member, *silent}, CANDIDATES) if lost else candidates
         ordered = sorted(usable, key=lambda relay: (relay not in candidates, ranks.get(relay, -1)))
-        return {*lost, *ordered[: self.relays + len(lost)]}  # two for each, since relays often die together
+        # A silent relay is replaced, and one more is added for it, since relays often die together.
+        return {*lost, *ordered[: self.relays + len(lost)]}
 
     def needed_links(self, relay: str) -> list[str]:
         """Return the neighbours of a relay on the first ring, which it keeps even if either is full."""
@@ -102,8 +110,10 @@ class RingOverlay(Overlay):
         self, here: str, to: str, via: str, linked: Iterable[str], quiet_s: Callable[[str], float], rng: random.Random
     ) -> list[Hop]:
         """See `Overlay.route`. A home gets a copy through each of its relays."""
+        # The link to the receiver is up.
         if quiet_s(to) < math.inf:
             return [Hop(to, "")]
+        # A home passes the message to one of its relays. If none answers, it dials the receiver or its relays.
         if here not in self._places:
             if own := self.answering_relays(here, quiet_s):
                 return [Hop(rng.choice(own), via)]
@@ -116,7 +126,7 @@ class RingOverlay(Overlay):
         """Return the relays to which a message for a home goes.
 
         One copy begins at each of the home's first `relays` candidates. A copy that finds no link moves on by `relays`
-        candidates, so two copies never meet.
+        candidates, so two copies never meet: with two relays, one tries candidates 0, 2, 4, and the other 1, 3, 5.
         """
         candidates = self.candidates(home)
         targets = []

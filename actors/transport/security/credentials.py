@@ -4,6 +4,14 @@ Each member's record carries a *credential*: a chain of one to three certificate
 the owner's key. The owner signs a member's certificate directly, or signs a *voucher* with which the member certifies
 its own key, or a *delegate* who makes vouchers (`vouchers.py`). A *ticket* is the id of a voucher. `StatementSigner`
 calls `RunCrypto` for each statement that it has not seen yet.
+
+    chain, as it is sent        names in it
+    member                      bob
+    member, voucher             bob, bob
+    member, voucher, delegate   ada_bob, ada_bob, ada
+
+In a club, the authority is the key of its *host*, and the host can change (`succession.py`). A chain that leads to a
+former host then still counts, but only for a machine that the club has admitted.
 """
 
 from __future__ import annotations
@@ -140,7 +148,8 @@ class RunCrypto:
         if authority != self._authority:  # signed by a club's former host
             if raw.hex() not in self._members and not self._is_seated_since(raw.hex()):
                 return None
-            ticket = ticket or raw.hex()[:32]  # the former host is a guest now
+            ticket = ticket or raw.hex()[:32]  # the former host has no voucher, but is a guest now
+        # The present host may have joined with a ticket, but is no guest any more.
         if raw.hex() == self._succession.host:
             ticket = ""
         begin = max(cert.not_valid_before_utc for cert in chain)

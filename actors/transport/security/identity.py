@@ -193,7 +193,7 @@ class Owner:
 
         levels: how many levels of certificates may follow below this one: 1 for a voucher, 2 for a delegate.
         group: vouchers with the same group count together toward the share of the model that one party may hold.
-        holder: the site or delegate whose share counts instead. Only the owner can name one.
+        holder: the site or delegate that counts as that party, instead of the group. Only the owner can name one.
         """
         try:
             subject_key = Ed25519PublicKey.from_public_bytes(public_key)

@@ -1,9 +1,15 @@
 """Vouchers: the run's owner lets a participant join whose key does not exist yet.
 
-A voucher is an intermediate certificate with its private key. Its holder signs a certificate for a key of its own,
-which never leaves its machine. All keys that are certified with one voucher have its name, and count as one ticket: the
-run gives a stage to the first of them only. A *delegate* is a person whom the owner lets make vouchers. A voucher's
-*group* or *holder* says with which others it counts toward the share of the model that one party may hold.
+A voucher is an intermediate certificate with its private key. With it, a guest certifies a key of its own, which
+never leaves its machine. All keys that are certified with one voucher have its name, and count as one ticket: the run
+gives a stage to the first of them only. A *delegate* is a person whom the owner lets make vouchers.
+
+    owner -> voucher "bob" -> the guest's own key "bob"                              each signs the next
+    owner -> delegate "ada" -> voucher "ada_bob" -> the guest's own key "ada_bob"
+
+One party may hold only a share of the model, and two optional labels in a certificate say who counts as one party. The
+*group* is a hex id that several vouchers share. The *holder* names a site or delegate, such as `site-NAME`. It counts
+instead of the group, and only the owner can set it.
 
 Only the owner can renew a ticket, because any member could otherwise keep an expired key in the run. A revocation names
 a certificate and spreads by gossip, so it needs no decision.
@@ -96,7 +102,7 @@ class Delegate:
 
 @dataclass(frozen=True)
 class Voucher:
-    """Lets its holder join a run once."""
+    """Lets one guest join a run."""
 
     certificate: bytes
     """The certificate of the voucher's key, and after it that of the delegate that has signed it, if any; DER."""
@@ -109,7 +115,7 @@ class Voucher:
     ) -> Voucher:
         """Return a voucher for a participant of this name. Raises IdentityError for a name that is too long.
 
-        group: up to 16 hex digits; vouchers with the same ones count as one holder of the model.
+        group: up to 16 hex digits; vouchers with the same ones count as one party.
         holder: see `Owner.issue`. Raises IdentityError if a delegate names one.
         """
         key = Ed25519PrivateKey.generate()
@@ -194,7 +200,7 @@ def _other_names(issued: x509.Certificate) -> list[str]:
 
 
 def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float, days: int = 0) -> bytes | None:
-    """Renew a voucher's certificate. Its key stays the same, so its holder keeps name, ticket and stage.
+    """Renew a voucher's certificate. Its key stays the same, so the guest keeps name, ticket and stage.
 
     Return a PEM certificate for as many days as the voucher was made for; None if none is due.
 

@@ -3,6 +3,9 @@
 One TCP connection carries at most one *window* of bytes per round trip, and the event loop encrypts on one core.
 *Streams* are further connections with a thread each, which lift both limits. The link's bulk lane reports sends and
 acknowledgements to `StreamCount`, and opens or closes streams to match `wanted`.
+
+For example, 100 MB/s over a round trip of 50 ms is 5 MB in flight, or 4 times `FULL_WINDOW_BYTES`. The link then tries
+16 streams, and after the trial keeps twice the windows that it has lately needed: 8, if the rate has not risen.
 """
 
 from __future__ import annotations

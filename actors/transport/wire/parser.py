@@ -6,6 +6,11 @@ payload of a *striped* frame does not follow its header, but arrives over the li
 
 Prefix and header are read into one buffer. After all checks the array for the payload is allocated, and the payload is
 read directly into it. A refused payload is read into the buffer and dropped.
+
+    _buffer   | parsed | not parsed yet | free |
+                       ^ _start         ^ _end
+
+The parser is in one of three states: it awaits a prefix (`_prefix` is None), a header, or `_left` bytes of payload.
 """
 
 from __future__ import annotations
