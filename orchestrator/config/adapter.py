@@ -52,6 +52,7 @@ def with_adapter(config: RunConfig, given: Given) -> Given:
 def replaced_by_adapter(config: RunConfig, written: Given) -> Iterator[SettingNotApplied]:
     """Yield a warning for each LoRA setting that the user has written, but that the adapter has overridden."""
     model = config.model
+    # Only a user who starts the training chooses these settings. With a ticket, they are the run's.
     if not model.adapter or not config.site.trains or config.mesh.has_ticket:
         return
     for name in ("lora_rank", "lora_alpha", "lora_targets"):

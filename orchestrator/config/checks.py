@@ -2,6 +2,10 @@
 
 `loading.load` calls `check` on every config, after `validation.py` has checked the type and range of each single value.
 The corpus has not been read yet, so a model without a vocabulary size is checked with the 256 ids of bytes.
+
+Some rules depend on the kind of site (`config.site`). A site that `starts_all` launches all first participants itself,
+whereas an invited site or a guest has tickets. A site that does not train (`trains` is false) only answers requests, so
+the rules about training do not apply to it.
 """
 
 from __future__ import annotations
@@ -47,7 +51,8 @@ from sharding.train_config import LostStagePolicy
 _LABEL = "[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL_KEY = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_LABEL}")
 _LABEL_SELECTOR = re.compile(rf"!?(?:{_LABEL}|in\({_LABEL}(?:, ?{_LABEL})*\))")
-"""Ray's syntax for labels. Its own check would cost every command the import of Ray."""
+"""Ray's syntax for labels: keys such as `ray.io/zone`, and selectors such as `a`, `!a` or `in(a,b)`. Ray's own check
+would cost every command the import of Ray."""
 _RESOURCE_SETTINGS = {"CPU": "ray.cpus_per_shard", "GPU": "ray.gpus_per_shard"}
 _KEY_CHECKS: Hook[Callable[[str], None]] = Hook("checkpoint", "format.keys", "check_public_key")
 """Checks a trustee's public key. Without its extension, a run with trustees is refused at its start."""
@@ -93,6 +98,8 @@ def check(config: RunConfig) -> None:
         )
     if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.site.starts_all:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
+    # Without `checkpoint.url`, a site that starts the whole training gets a default store. A site that does not choose
+    # the run's start, such as a guest, need not have a store of its own.
     has_store = config.checkpoint.url or (config.site.starts_all and config.site.trains)
     may_roll_back = has_store or config.checkpoint.resume or not config.site.chooses_start
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
@@ -134,7 +141,8 @@ def _check_pairs(config: RunConfig) -> None:
     bounds = config.train.scoring_steps
     if len(bounds) % 2 or bounds != sorted(bounds):
         raise ConfigError("train.scoring_steps is set by the launcher. Leave it out.")
-    # A guest does not know whether the host has ordinary rows. With an odd size, nobody has any.
+    # A guest does not know whether the lesson has ordinary rows, so it assumes that there are some. A lesson with an
+    # odd microbatch size never has any.
     may_distil = train.teaches and bool(config.model.lora_rank) and train.microbatch_size % 2 == 0
     if not ((train.has_pairs or may_distil) and config.site.trains):
         return
@@ -384,6 +392,7 @@ def _check_addresses(config: RunConfig) -> None:
             raise ConfigError(f"--address: {error}.") from None
     for key in ("listen", "advertise"):
         value = getattr(config.mesh, key)
+        # A site with tickets may advertise no address. The site that starts the run has to be reachable.
         if value == AUTO or (key == "advertise" and value == NOWHERE and not config.site.starts_all):
             continue
         try:
@@ -392,6 +401,7 @@ def _check_addresses(config: RunConfig) -> None:
                 check_reachable([host])
         except ValueError as error:
             raise ConfigError(f"mesh.{key}: {error}.") from None
+        # One fixed port cannot serve all first participants. A site that `gathers` only waits for the run's founders.
         if port is not None and config.site.starts_all and not config.site.gathers:
             raise ConfigError(
                 f"mesh.{key}={value} must have no port: without mesh.invitation_dir, participants choose their ports. "

@@ -19,7 +19,10 @@ from sharding.plan.partition import partition
 
 
 def may_continue(config: RunConfig) -> bool:
-    """Whether a run may have begun already, so that a flaw of its methods gets a warning and no refusal."""
+    """Whether the run may have begun already, because it resumes a checkpoint or this site comes back into it.
+
+    A flaw of its custom code then gets a warning and no refusal.
+    """
     return bool(config.checkpoint.resume) or config.site.returns
 
 
@@ -55,6 +58,7 @@ def with_custom_codec(config: RunConfig) -> RunConfig:
 
 def codec_flaw(config: RunConfig) -> str:
     """Return why the codec of `with_custom_codec` would spoil the training without an error; empty if it would not."""
+    # One stage sends nothing through a codec. But a site that `gathers` its founders does not know the stages yet.
     if config.layout.stages == 1 and not config.site.gathers:
         return ""
     from sharding.codecs.probing import flaw  # it imports torch
@@ -76,7 +80,7 @@ def check_codec(config: RunConfig) -> None:
     for key, name in keys.items():
         if not is_custom("codec", name):
             continue
-        if not codec.source_hash:  # else the run has begun, and only who takes part in it needs the code
+        if not codec.source_hash:  # with a hash the run has begun, and only its participants need the code
             try:
                 find_part("codec", name)
             except PartError as error:

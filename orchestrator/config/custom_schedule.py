@@ -30,10 +30,10 @@ USUAL_POINTS = 1024
 """Up to this many points, the table aims at an error of `EXACT`. Beyond that, `TOLERANCE` is enough."""
 MAX_POINTS = 8192
 POINTS_OF_A_CHANGE = 224
-"""This many fit into a change of a running job's settings."""
+"""The most points of a table that is sent to a running job, as part of a change of its settings."""
 EXACT = 1e-12
 TOLERANCE = 1e-3
-"""The largest relative error of a rate between two points. Below `SMALL` of the peak, it is relative to that."""
+"""The largest relative error of an interpolated rate. For rates below `SMALL` * peak, it is relative to that bound."""
 SMALL = 0.01
 OF_THE_OPTIMIZER = ("warmup_steps", "min_lr_ratio")
 """The settings that a schedule gets if it has an argument of that name."""
@@ -42,12 +42,12 @@ OF_THE_OPTIMIZER = ("warmup_steps", "min_lr_ratio")
 def with_schedule_table(config: RunConfig, *, anew: bool = False) -> RunConfig:
     """Return the config with the table of its custom schedule, if it has one. Raises ValueError.
 
-    anew: also if it has a table for these settings, since the function may have been edited.
+    anew: compute the table even if the config has one for these settings, since the function may have been edited.
     """
     optimizer = config.optimizer
     if not config.site.trains:
         return config
-    is_length_open = config.train.epochs or config.train.auto_steps  # this is called again when the data have decided
+    is_length_open = config.train.epochs or config.train.auto_steps  # called again once `train.steps` is known
     if is_length_open or not is_custom("schedule", optimizer.schedule):
         return replace(config, optimizer=replace(optimizer, schedule_table=""))
     if not anew and _has_table(optimizer, config.train.steps):

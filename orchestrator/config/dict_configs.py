@@ -15,6 +15,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+# Matches `${now:%H}`, but neither `${train.steps}` nor omegaconf's own `${oc.env:HOME}`.
 _CUSTOM_RESOLVER = re.compile(r"\$\{\s*(?!oc\.)[\w.-]+\s*:")
 
 
@@ -33,7 +34,7 @@ def plain_settings(config: DictConfig, overrides: Mapping[str, Any] | Sequence[s
                 OmegaConf.update(overridden, key, value)
         else:
             overridden.merge_with_dotlist(list(overrides))
-    is_part = config._get_parent() is not None
+    is_part = config._get_parent() is not None  # such as `cfg.tessera`, whose references may lead to the rest of `cfg`
 
     def plain(parent: Any, name: Any, written: Any) -> Any:
         """Return the value `written`, which is `parent[name]`, with the references replaced that `load` could not."""

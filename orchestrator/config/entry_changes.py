@@ -38,7 +38,7 @@ class EntryChanges:
         return ", ".join(f"{'.'.join(change.path)}: {change.value}" for change in self.changes)
 
     def after(self, key: str, earlier: Any) -> Any:
-        """Return the setting `key` with these changes, if `earlier` was given before. Raises ConfigError."""
+        """Apply these changes to `earlier`, an earlier source's value of the setting `key`. Raises ConfigError."""
         if isinstance(earlier, EntryChanges):
             return EntryChanges(earlier.changes + self.changes)
         if earlier is None:
@@ -49,7 +49,10 @@ class EntryChanges:
 
 
 def split_entry_key(key: str) -> tuple[str, tuple[str, ...]] | None:
-    """Return the list or mapping into which a key leads, and the path inside it; None for any other key."""
+    """Return the list or mapping into which a key leads, and the path inside it; None for any other key.
+
+    Both `data.mix.0.weight` and `data.mix[0].weight` give ("data.mix", ("0", "weight")).
+    """
     parts = re.sub(r"\[([^\]]*)\]", r".\1", key).split(".")
     for length in range(1, len(parts)):
         setting = config_fields().get(".".join(parts[:length]))

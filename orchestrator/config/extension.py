@@ -45,18 +45,21 @@ class RunKind:
     The defaults are those of an ordinary run: one user has started it, and knows who takes part. *Founders* are a run's
     first participants, and a *ticket* lets a machine join. A *sealed* run encrypts its checkpoints, which only its
     *trustees* can open.
+
+    Two other kinds exist. In an *open run*, strangers join by themselves and are not trusted. In a *club*, people who
+    know each other train on their own machines, which may be off for long.
     """
 
     trusts_members = True
     """Whether what members send and report is taken as it is."""
     admits_members = False
-    """Whether newcomers come by themselves, read the store, and leave the driver nothing to replace."""
+    """Whether newcomers join by themselves and read the store, so that the driver replaces no lost participant."""
     takes_live_sources = True
     """Whether a driver is there for each step, from which every origin can get its rows."""
     stays_on_this_node = False
     """Whether a site's participants need the node of its command, whatever other nodes Ray has."""
     has_lasting_tickets = False
-    """Whether a ticket that is in use must not end while the run rests."""
+    """Whether a ticket that is in use must not expire while the run is paused."""
     max_auto_length = sys.maxsize
     """The most tokens that `train.seq_len=auto` gives a row."""
     speaks_of_settings = True
@@ -86,7 +89,7 @@ class RunKind:
         return False
 
     def promised_layers(self, config: RunConfig, store: Store) -> Iterable[Holding]:
-        """Return the layers that keys may have got without a mark in the store. Raises CheckpointError."""
+        """Return the layers that participants may have got although the store has no record. Raises CheckpointError."""
         return ()
 
     def equip_founder(self, config: RunConfig, owner: Owner, folder: Path, number: int) -> None:
@@ -111,7 +114,12 @@ class RunKind:
 
 
 class ConfigExtension:
-    """What an extension adds to the settings. Every config passes through it, so it decides whether to act."""
+    """The hooks by which an extension takes part in the settings. The defaults do nothing.
+
+    Every config passes through every extension, so a hook first looks whether its feature is in use. `loading.load`
+    calls `with_begun_model`, `defaults` and `check`, in that order. Most other hooks are called by the commands and the
+    driver, when they prepare a run or describe it to the user.
+    """
 
     def run_kind(self, config: RunConfig) -> RunKind | None:
         """Return the kind of this run, if it is one of the extension's."""
@@ -122,7 +130,7 @@ class ConfigExtension:
         return ""
 
     def lost_without_driver(self, config: RunConfig) -> Iterable[str]:
-        """Return a clause for each of its services that pauses while a site has no driver."""
+        """Return a clause for each service of the extension that pauses while a site has no driver."""
         return ()
 
     def defaults(self, config: RunConfig) -> Mapping[str, object]:
@@ -134,24 +142,24 @@ class ConfigExtension:
         return config
 
     def keeps_run_open(self, manifest: Manifest, written: Collection[str]) -> bool:
-        """Return whether a resume takes over what has opened a checkpoint's run to strangers, given the user's keys."""
+        """Return whether the resume of an open run stays open to strangers. `written` has the user's settings."""
         return False
 
     def check(self, config: RunConfig) -> None:
         """Raise ConfigError for settings that cannot work together. It may read neither files nor the network."""
 
     def check_block(self, config: RunConfig, block: str) -> None:
-        """Raise ConfigError if it cannot use a custom block, once that is measured. `block` names it for the user."""
+        """Raise ConfigError if the extension cannot use the measured custom block. `block` names it for the user."""
 
     def check_codec_ends(self, config: RunConfig, has_ends: str) -> None:
-        """Raise ConfigError if it cannot use a codec with a sender or a receiver. `has_ends` begins the sentence."""
+        """Raise ConfigError if the extension cannot use a codec with trained layers. `has_ends` begins the message."""
 
     def needs_processes(self, config: RunConfig) -> Iterable[tuple[str, str]]:
         """Return each given setting that cannot work in virtual time, and a phrase for what it does."""
         return ()
 
     def length_switch_notes(self, config: RunConfig, why: str) -> Iterable[str]:
-        """Return what `model.length_switch` means for it. `why` begins each sentence."""
+        """Return sentences on what `model.length_switch` means for the extension. `why` begins each of them."""
         return ()
 
     def may_change_validation(self, config: RunConfig) -> bool:
@@ -175,15 +183,15 @@ class ConfigExtension:
         return False
 
     def own_settings(self, config: RunConfig) -> Collection[str]:
-        """Return the settings that it uses or decides in this run, so that the core's warnings about them are wrong."""
+        """Return the settings that the extension uses or decides in this run. The core must not warn about those."""
         return ()
 
     def unused_settings(self, config: RunConfig) -> Iterable[SettingNotApplied]:
-        """Return each given setting that has no effect by its own rules."""
+        """Return a warning for each given setting that has no effect by the extension's rules."""
         return ()
 
     def round_notes(self, config: RunConfig) -> Iterable[str]:
-        """Return a sentence for each of its settings about rounds of local steps that does not do what it says."""
+        """Return a sentence for each of the extension's settings of local steps that does not work as written."""
         return ()
 
     def check_places(self, config: RunConfig) -> None:

@@ -37,6 +37,7 @@ LESSON: Given = {
 def tuning_defaults(config: RunConfig, given: Given) -> Given:
     """Return the defaults for training a pretrained model. `config` has the settings `given`, and the model's own."""
     invitation = invitation_of(config)
+    # All sites must use the same defaults, and the invitations of old releases had none for fine-tuning.
     if not config.site.trains or (invitation and invitation.has_former_defaults):
         return {}
     size = MICROBATCH_SIZE * config.local.row_ranks
@@ -47,6 +48,7 @@ def tuning_defaults(config: RunConfig, given: Given) -> Given:
         defaults["train.steps"] = "auto"
     if "train.microbatch_size" not in given:
         defaults |= {"train.microbatch_size": size, "train.validation_microbatches": -(-VALIDATION_SAMPLES // size)}
+    # A lesson trains a new LoRA adapter, unless it continues one or the user has set `model.lora_rank=0`.
     has_new_adapter = not config.model.adapter and (config.model.lora_rank or "model.lora_rank" not in given)
     if config.train.teaches and has_new_adapter:
         has_ordinary = bool(config.data.ordinary) or "data.ordinary" not in given

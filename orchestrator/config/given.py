@@ -3,6 +3,14 @@
 This is the first step of `loading.load`, and its results are called the *given* settings. Unknown keys are refused
 here, and lists and mappings are parsed. Single values stay text until `validation.py` gives them their types. A
 *reference* such as `${train.steps}` stays as it is until `resolution.py` replaces it.
+
+    train: {steps: 20}       ->  {"train.steps": "20"}
+    faults=[a, b]            ->  {"faults": ["a", "b"]}
+    data.mix.0.weight=5      ->  {"data.mix": EntryChanges(...)}, which `sources.py` applies to the list
+
+The `from_...` functions are the entry points. They all reach `_flat`, which walks the sections, and `_value`, which
+gives a value the shape of its setting. Two subclasses of `str` mark where a text came from: `Verbatim`, below, and
+`Unquoted`, a text that YAML had without quotes and that may therefore stand for a number.
 """
 
 from __future__ import annotations
@@ -33,7 +41,7 @@ from orchestrator.migrations.stored_settings import is_whole_config
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 type Given = dict[str, Any]
-"""Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
+"""Key such as `train.steps` -> its value, mostly still text. A renamed setting still has the name that was written."""
 MISSING = "???"
 """omegaconf's mark for a value that another source has to give."""
 
@@ -96,6 +104,7 @@ def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given
     """Return the settings that a user has written in nested sections. Raises ConfigError."""
     if isinstance(nested, DictConfig):
         nested = plain_settings(nested)
+    # A complete config that Tessera has written also has resolved values, which a user's own file must not have.
     if is_whole_config(nested):
         return from_stored(nested, source)
     return _by_key(nested, _user_keys(), source)
@@ -170,7 +179,7 @@ def _flat(nested: Mapping[str, Any], allowed: Container[str], prefix: str = "") 
 
 
 def _is_in_mapping(key: str, path: tuple[str, ...]) -> bool:
-    """Whether a path inside a setting leads into a mapping of any content."""
+    """Whether a path inside a setting leads into a free-form mapping, as in `optimizer.options.betas`."""
     field = config_fields().get(f"{key}[].{path[1]}") if path[2:] else None
     return (field or config_fields()[key]).value_type is dict
 
@@ -183,6 +192,7 @@ def _entry_value(key: str, path: tuple[str, ...], value: Any) -> Any:
         return read_options(".".join([key, *path]), value)
     if not dataclasses.is_dataclass(config_fields()[key].entry_type):
         return value
+    # The list has dataclasses. The path names a whole entry (`data.mix.0`), or one of its fields (`data.mix.0.weight`).
     if len(path) == 1:
         return _entry(key, _parsed(key, value) if isinstance(value, str) and value.lstrip()[:1] == "{" else value)
     field = config_fields().get(f"{key}[].{path[1]}")
@@ -258,6 +268,7 @@ def _value(setting: Setting, value: Any) -> Any:
     """Bring a value into the shape of its setting's type. An empty value empties it; one entry becomes a list."""
     if setting.optional and value in ("", "null"):
         return None
+    # `data.field=[question, answer]` is stored as the text "question,answer".
     if setting.key == "data.field" and isinstance(value, list) and len(value) == 2:
         return ",".join(map(str, value))
     if setting.value_type is dict:

@@ -26,6 +26,7 @@ INHERITED = (
 )
 """The prefixes of the inherited keys. The others say where a command runs, whom it calls, which code it runs,
 or which faults it tries."""
+# These keys have a prefix of `INHERITED`, but are not inherited.
 OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 MAX_POSITIONS = "model.max_positions"
 _MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
@@ -62,7 +63,7 @@ BELONG_TO = {
 
 
 def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings, by keys, as a user writes them: with `auto`, and without what a run has found out."""
+    """Return settings by key as a user writes them: with `auto`, and without the values that a run has resolved."""
     automatic = {f"train.{name}": "auto" for name in ("seq_len", "steps") if values.get(f"train.auto_{name}")}
     return {key: value for key, value in values.items() if key not in resolved_keys()} | automatic
 
@@ -79,7 +80,7 @@ def differences(stored: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
 
 
 def with_codec_name(taken: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return some of the stored settings with the codec's name. Without it, `codec.ratio` would select its codec."""
+    """Add the stored `codec.name` if `taken` has a setting of the codec, which could else select another codec."""
     has_codec = any(key.startswith("codec.") for key in taken)
     return {**taken, "codec.name": stored["codec.name"]} if has_codec else dict(taken)
 

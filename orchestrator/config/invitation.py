@@ -56,7 +56,7 @@ class Invitation(Protocol):
     """What the tickets of `tessera invite` mean for a site's config.
 
     Each site fills in its own defaults, and all have to sign the same settings. So a run keeps the rules of the release
-    that has invited to it.
+    that has written its invitation. The three `has_...` properties are true only for invitations of older releases.
     """
 
     @property
@@ -65,11 +65,11 @@ class Invitation(Protocol):
 
     @property
     def has_former_defaults(self) -> bool:
-        """Whether its run has `defaults` of its own, and none for fine-tuning."""
+        """Whether the run takes the old defaults that `defaults` returns, and none for fine-tuning."""
 
     @property
     def has_fixed_defaults(self) -> bool:
-        """Whether the defaults of its run do not follow the hardware."""
+        """Whether the driver must not choose settings from the hardware; see `unset.py`."""
 
     @property
     def has_former_start(self) -> bool:
@@ -84,7 +84,7 @@ _READ_SEALING: Hook[Callable[[Path], Sealing | None]] = Hook("orchestrator", "ro
 
 
 def invitation_of(config: RunConfig) -> Invitation | None:
-    """Return the invitation of a site; None without a readable one. The start says what is wrong with it."""
+    """Return the invitation of a site; None without a readable one, which the run's start then explains."""
     if not config.site.is_invited:
         return None
     return _READ_INVITATION.require(INVITATION_DIR)(config)
@@ -93,8 +93,8 @@ def invitation_of(config: RunConfig) -> Invitation | None:
 def ticket_settings(config: RunConfig) -> Settings:
     """Return the settings of the site's tickets that its config does not have yet.
 
-    A pasted ticket makes the whole config, and so has none left. An invited site has a config of its own, and takes
-    from its tickets only what that leaves to the data or the model.
+    A guest's whole config is made from its ticket, so nothing is returned for a guest. An invited site has a config of
+    its own, and takes from its tickets only the settings that follow from the data or the model.
     """
     invitation = invitation_of(config)
     return invitation.settings if invitation else {}

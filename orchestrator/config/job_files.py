@@ -25,6 +25,7 @@ ONLY_A_COPY = "is a copy that no edit reaches"
 NOT_UPLOADED = "Ray does not upload what .gitignore or .rayignore names"
 REMEDY = "Name a path or URL that all nodes share, or take the files out of both lists."
 UPLOAD_HINT = f"This is a Ray job, and {NOT_UPLOADED}. {REMEDY}"
+# Matches the rules of an ignore file that may hide data, such as `*.jsonl` or `corpus.txt`.
 _DATA_RULE = re.compile(r"\.(txt|md|jsonl?|ndjson|[ct]sv|parquet|arrow|gz|bz2|xz|zst|zip|bin|idx|npy|pdf|docx)\*?$")
 _INPUT_FILE = re.compile(r"\.(jsonl?|jinja|model|txt|ya?ml)$")
 _PLAIN_PATH = re.compile(r"[^:*?\[{\n]+")
@@ -93,7 +94,7 @@ def missing_warnings(inputs: Iterable[tuple[str, str]]) -> Iterator[str]:
     for key, place in inputs:
         if place in NAMED_SOURCES or not _PLAIN_PATH.fullmatch(place) or (path := uploaded_path(place)) is None:
             continue
-        # Otherwise it may be a name, such as that of a model on the Hub.
+        # Warn only about what is surely a path: `owner/model` may be the name of a model on the Hub.
         is_path = place.startswith((".", "/")) or bool(_INPUT_FILE.search(place)) or key.startswith(_ONLY_PATHS)
         if is_path and not path.exists():
             yield f"{key}={place} is not among the files of this Ray job: {NOT_UPLOADED}. {REMEDY}"
@@ -122,7 +123,7 @@ def with_upload_hint(sentence: str, error: BaseException, named: Iterable[str]) 
     Args:
         sentence: what the user would read outside a job.
         error: with its causes.
-        named: the paths that the user has written. They are only asked for in a job.
+        named: the paths that the user has written. The iterable is only read inside a Ray job.
     """
     here = uploaded_path(".")
     if here is None or isinstance(error, InJobFolderError):

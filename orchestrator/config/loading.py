@@ -94,6 +94,7 @@ def load(
     sources += [_renamed(old, from_mapping(layer), "The config") for layer in layers]
     arguments = from_arguments(overrides)
     sources.append(_renamed(old, arguments, "The command line"))
+    # A config with the settings of an earlier release (`old.is_old`) that names no codec was written for exact tensors.
     names_codec = any(key.startswith("codec.") for source in sources for key in source)
 
     def compose(given: Given) -> RunConfig:
@@ -171,8 +172,12 @@ def _settled(
 ) -> RunConfig:
     """Merge the sources, replace their references, and return the config. `compose` gets only plain values.
 
-    A setting that refers to a derived value is left out of the first pass. Later passes give it the value that the pass
-    before has derived, until nothing changes.
+    A setting may refer to a value that composing derives. With `layout.stages=${model.num_layers}` and a preset, for
+    example, the first pass composes the config without `layout.stages`, and so learns the number of layers. Each later
+    pass replaces the references by the values of the pass before, until nothing changes.
+
+    `own` has the settings of the sources, and `written` adds the command's defaults. Both still have their references.
+    `given` has the plain values for the next pass.
     """
     own = with_whole_values(merged(sources), defaults)
     literal = {key: value for key, value in own.items() if not has_reference(value)}
@@ -260,6 +265,7 @@ def paths_in_sources(
 def command_defaults(command: str, given: Collection[str]) -> dict[str, Any]:
     """Return the `defaults` of `load` for a command. `given` is what `given_keys` returns."""
     defaults: dict[str, Any] = {}
+    # Raise `layout.max_model_share` as far as needed, unless the user has set it or other people's machines take part.
     limits_others = {"layout.max_model_share", "layout.reserved_stages", "mesh.invitation_dir"}.intersection(given)
     if command in ("train", "simulate", "reference") and not limits_others:
         defaults["layout.auto_share"] = True
@@ -272,6 +278,7 @@ def _composed(given: Given) -> RunConfig:
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = typed(sizes | given)  # the tokenizer decides the vocabulary
+    # An adapter that the run continues brings settings of its own, so the config is built again with them.
     if (continued := with_adapter(config, given)) is not given:
         given = continued
         config = typed(sizes | continued)

@@ -83,6 +83,7 @@ def _check_fp8(config: RunConfig, by_key: dict[str, LocalConfig]) -> None:
     for key in in_fp8:
         if by_key[key].device == "mps":
             raise ConfigError(f"Apple's GPU cannot multiply in FP8: set {key}.dtype=auto.")
+    # Dtypes can differ if only some variants use FP8, or if other sites take part, whose dtypes are not known here.
     may_be_mixed = len(in_fp8) < len(by_key) or config.mesh.has_ticket or not config.site.starts_all
     if may_be_mixed and config.layout.stages > 1 and config.consensus.check_share and not config.consensus.allows_fp8:
         raise ConfigError(

@@ -52,6 +52,7 @@ def check_optimizers(config: RunConfig) -> None:
                 f"The optimizer {optimizer.name!r} needs whole matrices and their state in memory, so use "
                 f"{key}.offload=cpu instead of disk."
             )
+    # An optimizer that `has_modes` keeps weights of its own, between which its train() and eval() switch.
     if config.model.moves_biases and optimizer.description and traits(optimizer).has_modes:
         raise ConfigError(
             f"The optimizer {optimizer.name!r} keeps weights of its own, which would undo the moves of the routers' "
@@ -89,7 +90,8 @@ def check_built_in_schedule(name: str, run: str) -> None:
 def check_name(kind: str, name: str, source_hash: str) -> None:
     """Raise ConfigError if the name of an optimizer or a schedule is neither built in nor a known custom part.
 
-    A part with a hash is that of a ticket or a checkpoint. It is looked for only where it is about to run.
+    With a `source_hash`, the name comes from a ticket or a checkpoint. It is accepted here, and its code is looked for
+    only where it is about to run.
     """
     if name in BUILT_IN[kind] or (name and source_hash) or is_known(kind, name):
         return

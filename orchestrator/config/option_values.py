@@ -1,6 +1,9 @@
 """Reads the values in a mapping such as `optimizer.options`, which have no setting that says their type.
 
 Only what YAML has without quotes is read. A text in quotes, and every value from Python, stays as it is.
+
+    3, 1_000, 1e-3, inf    numbers          yes, off            truth values          null, None    None
+    007, 0x1f, 0,5, nan    refused          (0.9, 0.95), none   refused               'yes', adam   texts
 """
 
 from __future__ import annotations

@@ -36,8 +36,14 @@ CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     """Return the config of the settings `given`, with those of the pretrained model. Raises ConfigError.
 
-    The settings of a run that has begun, as in a ticket, are complete: its machines need not reach the model for them.
-    Nor need the sites of an invitation.
+    The model's sizes and hashes, called `decided` here, come from one of these places:
+
+    - For a run that has begun, as in a ticket, the config has them already, and the model need not be reached.
+    - An invited site has them in its invitation.
+    - Otherwise they are read from the model's files. If those are gone, a resumed full fine-tuning uses its checkpoint.
+
+    In the result, the user's settings win over `decided`, which wins over the defaults for fine-tuning. But a user may
+    contradict `decided` only in the settings of `CHANGEABLE`.
     """
     model = config.model
     if model.pretrained_hash and model.max_positions:
@@ -68,12 +74,14 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         defaults |= generic_defaults(described, config, given)
     elif model.rope_scaling in FROM_A_LENGTH:
         defaults["model.rope_original_positions"] = decided["model.max_positions"]
+    # Use the model's own tokenizer, unless the user has named another one or the model's folder has none.
     if "data.tokenizer" not in given and config.trains and lacks_tokenizer(tokenizer):  # rows of ids need none
         given = {"data.tokenizer": "bytes", "data.num_ids": decided["model.vocab_size"]} | given
     elif tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     # Later ones win.
     chosen = defaults | decided | given | {"model.revision": revision}
+    # A run that only answers requests may ask for `model.frozen` to save memory, without having an adapter.
     if not config.trains and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
     return typed(chosen)

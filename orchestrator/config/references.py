@@ -16,6 +16,7 @@ from orchestrator.config.run_config import ConfigError
 MAX_REPLACEMENTS = 2000
 MAX_CHARACTERS = 8 << 20
 MAX_DEPTH = 20
+# Matches each `${` that no backslash escapes. For `${train.steps}`, group 1 is `train.steps`.
 _OPENING = re.compile(r"(?<!\\)(?:\\\\)*\$\{(?=([^}]{0,300}))")
 _NAME = re.compile(r"[\w-]+")
 Path = tuple[str, ...]

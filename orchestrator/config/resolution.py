@@ -5,6 +5,9 @@ model decides. Until that value is known, a marker stands for it, and a setting 
 
 `loading.load` first calls `resolved_early`, which leaves those settings out. Once it has composed a config, `resolved`
 replaces the rest. `check_decided` then refuses references to values that only the start of the run decides.
+
+With `run_id=deep-${model.num_layers}` and a preset, `resolved_early` gets `deep-__undecided_model.num_layers__`, and so
+leaves `run_id` out. `resolved` later gets the preset's number of layers.
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ def check_decided(given: Given, config: RunConfig) -> None:
     tree = _tree(known | markers)
     for key, value in given.items():
         if key == "checkpoint.resume" and value in ("${checkpoint.url}", "${.url}"):
-            continue  # a run resumes the folder of its choice
+            continue  # allowed: the run then resumes from whichever store it chooses at its start
         if not has_reference(value):
             continue
         # A setting that is itself left open, such as an empty run_id, may be so because of what it refers to.

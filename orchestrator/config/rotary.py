@@ -29,6 +29,7 @@ def with_stretched_positions(config: RunConfig, given: Given) -> RunConfig:
     if config.mesh.has_ticket or model.pretrained_hash:  # the run has begun, so its settings are complete
         return config
     is_unused = model.rope_factor != 1 and model.rope_scaling == "none" and "model.rope_scaling" not in given
+    # A factor without a scaling has no effect. Refuse it, unless the run or the resumed checkpoint has begun that way.
     if is_unused and not (config.data.fingerprint or _has_begun_so(config)):
         raise ConfigError(f"model.rope_factor={model.rope_factor:g} needs model.rope_scaling, such as yarn or linear.")
     if given.get("model.rope_scaling") not in FROM_A_LENGTH or "model.rope_original_positions" in given:

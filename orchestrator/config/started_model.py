@@ -56,9 +56,10 @@ def invited_model(config: RunConfig) -> Given:
 
 
 def resumed_model(config: RunConfig) -> Given:
-    """Return the settings of the model in the checkpoints that a run resumes from, if those have all of its weights.
+    """Return the settings of the model in the checkpoint that a run resumes, if that has all of the model's weights.
 
-    They must have started from a model of the same name. If they have its tokenizer, that is among the settings.
+    A checkpoint of LoRA does not. The checkpoint's run must have started from a model of the same name. If that run
+    used the model's own tokenizer, `data.tokenizer` is set to the store of the checkpoint.
     """
     if not config.checkpoint.resume or config.model.lora_rank:
         return {}

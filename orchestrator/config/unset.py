@@ -28,7 +28,16 @@ OF_THE_LAYOUT = (STAGES, REPLICAS, *OF_THE_SPLIT, MODEL_SHARE)
 
 
 def unset_settings(command: str, config: RunConfig, given: Collection[str]) -> list[str]:
-    """Return the keys that the driver may choose. `given` has the keys that the user has set."""
+    """Return the keys that the driver may choose. `given` has the keys that the user has set.
+
+    How much the driver may choose depends on the site:
+
+    - A site that does not train, or does not choose the run's start (such as a guest), chooses nothing.
+    - An invited site, or the driver of an open run (which strangers join), chooses only `local.compile` and
+      `local.dtype`, which concern its own devices.
+    - A site that starts all participants of any other run may also choose the dtype between stages and the intervals of
+      saves. With `tessera train`, it may choose the layout, too.
+    """
     site = config.site
     if command not in ("train", "simulate") or not (site.trains and site.chooses_start):
         return []

@@ -133,7 +133,7 @@ def read_yaml_text(path: Path) -> str:
         text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
     except UnicodeDecodeError as error:
         raise ValueError(f"it is not text in UTF-8 (see byte {error.start})") from None
-    # Web pages and chats indent with spaces that do not break.
+    # Text from web pages and chats has non-breaking spaces. Replace those that indent, or follow a dash or a colon.
     return re.sub(r"(?m)^[ \xa0]*(?:-\xa0)?|(?<=:)\xa0", lambda spaces: spaces[0].replace("\xa0", " "), text)
 
 
@@ -193,7 +193,14 @@ def check_slips(path: str) -> None:
 
 
 def _first_slip(text: str) -> str:
-    """Return the line and the kind of the first slip at a known setting or section, or nothing."""
+    """Return the line and the kind of the first slip at a known setting or section, or nothing.
+
+    train:
+      steps:20       no space after the colon
+       seq_len: 8    indented unlike the setting before it
+      model:         a section that is indented
+    epochs: 2        a setting of the section `train` that is not indented
+    """
     known = {*sections(), *user_settings(), *(key.rpartition(".")[2] for key in user_settings())}
     section = ""
     depth = None  # the indentation of the previous setting in `section`
