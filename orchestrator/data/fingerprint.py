@@ -6,6 +6,13 @@ computed from content alone, so paths, file times, machines and the versions of 
 Shards from format 2 on are the exception. They have a hash of their manifest in place of the first 24 characters, and
 the manifest has the hashes of all blocks. The config hash includes the fingerprint, so whoever signs a run's first
 decision signs each block.
+
+    one source            | documents: 16           | tokens: 8 | samples: 8 |
+    shards of format 2    | "m" + hash of the manifest: 24      | samples: 8 |
+
+The first 24 characters alone are the fingerprint of a *corpus*. The last part covers `train.seq_len` and
+`data.holdout`, and the `with_...` functions hash packing, order and validation into it. Comparing the parts one by one
+tells a user what differs.
 """
 
 from __future__ import annotations

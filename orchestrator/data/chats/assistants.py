@@ -1,4 +1,10 @@
-"""Recognises a row that is an exported chat with an assistant."""
+"""Recognises a row of JSON that is an exported chat with an assistant, so that `rows.py` hands it to the right reader.
+
+ChatGPT       {"mapping": {ID: {"message": ...}}, "current_node": ID}
+Claude        {"chat_messages": [{"sender": "human", ...}]}
+Open WebUI    {"chat": {"history": {"messages": {ID: ...}}}}
+its feedback  {"snapshot": ..., "data": {"rating": 1}}
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Android    2/1/26, 10:00 - Mira: Hello
 iPhone     [01.02.26, 10:00:07] Mira: Hello
+
+The readers of files use this to choose a format, and an extension reads the chats. A *stamp* is the date and time with
+which a message's line begins. Its form depends on the phone's language. With `data.field=from:NAME`, the messages of
+that person become the answers that the model learns.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ _DIRECTION_MARKS = re.compile("[\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 NOTICE_MARK = "\u200e"
 """An iPhone writes it before every notice and placeholder, in all languages."""
 _NAME = r"[^\W\d_][^\d\s\[\]:<>()/,–-]{0,13}"
-"""Of a month or a weekday, with the dots and vowel signs that it may have."""
+"""The name of a month or a weekday, with the dots and vowel signs that it may have."""
+# Dates such as `2/1/26`, `2026-02-01`, `2026年2月1日`, `1 Feb 2026` and `Feb 1, 2026`.
 _DATE = (
     r"(?P<date>\d{1,4}(?:[./-] ?\d{1,2}[./-] ?|[年년] ?\d{1,2}[月월] ?"
     rf"|\.?[ /-]{_NAME}(?: {_NAME}){{0,2}}(?: \d\d?,|,)?[ /-])\d{{1,4}}|{_NAME} \d\d?,? \d{{4}})"
@@ -23,9 +28,11 @@ _DATE = (
 )
 _WORD = r"[^\d\[\]:<>()–-]{0,18}?"
 """What a language has around its numbers, such as `klo`, `г.,` or a word for the time of day."""
+# Times such as `10:00`, `10.00.07`, `10 h 00` and `9:05 PM`.
 _TIME = rf"(?P<hour>\d\d?)(?:[:.]|\s?h\s?)(?P<minute>\d\d)(?P<second>(?:[:.]|\smin\s)\d\d)?(?P<after>{_WORD})"
 _DATE_FIRST = rf"(?P<weekday>{_NAME},? )??{_DATE}(?=\D)(?P<before>{_WORD}){_TIME}"
 _TIME_FIRST = rf"(?P<before>[^\W\d_]{{0,2}}\s?){_TIME}\s{_DATE}\.?"
+# Android ends a stamp with a dash, and an iPhone puts it in brackets. Either may have the date or the time first.
 _STAMPS = (
     re.compile(rf"{_DATE_FIRST}\s[-–]\s"),
     re.compile(rf"\[{_DATE_FIRST}\]\s"),
@@ -34,6 +41,7 @@ _STAMPS = (
 )
 SENDER = re.compile(r'([^:"“”„«»]{1,60}):(?: |$)')
 _NAMED_SO = re.compile(r"whatsapp|^_chat\b", re.IGNORECASE)
+# What a log has in the place of a sender: `INFO`, `app.main`, `sshd[12]`.
 _LIKE_A_LOG = re.compile(r"[A-Z]+|\S*[._\[]\S*|(?i:info|debug|warn(ing)?|error|note)")
 _EXAMINED_LINES = 200
 

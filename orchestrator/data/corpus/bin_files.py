@@ -32,6 +32,7 @@ _UNCLEAR_ENDINGS = (".dat", ".data", ".raw", ".tokens", ".tok", ".ids", ".mmap",
 """Files that have ids only if NumPy's header or `data.id_type` says so. WikiText's `.tokens` are text."""
 _PEEKED_BYTES = 4096
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+# The first bytes of gzip, bzip2, xz, zstd, Parquet, zip and PDF.
 _PACKED = re.compile(rb"\x1f\x8b\x08|BZh[1-9]1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|PAR1|PK\x03\x04|%PDF-")
 _OF_TEXT = re.compile(r".*\.(txt|text|md|rst|tex|html?|xml|pdf|docx|zip|gz|bz2|xz|zstd?)", re.DOTALL)
 """The names of files that are read as text, whatever `data.id_type` says."""
@@ -74,6 +75,10 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
     """Return the files of token ids to train on; None if the source is not of that kind. Raises DataError.
 
     Other files, such as the text that the ids were made of, are left out. A stray `.bin` among texts is no corpus.
+
+    It finds the files that may have ids, drops their *companions* (arrays of labels or masks), decides whether the rest
+    is a corpus, and then chooses the training split. `is_named` means that the source names one file itself. Such a
+    file is taken even if it is named like a held-out split, and may have an unusual ending.
     """
     if reading.format != "auto":
         return None
@@ -101,6 +106,7 @@ def bin_files(listing: Listing, source: str, reading: Reading, id_type: str = "a
     if not is_corpus and not all(_BESIDE.fullmatch(name.lower()) for name in names - arrays):
         return None
     first = (trained or id_files)[0]
+    # A file with the ending of ids may still be text. Look into it, unless an index or the user has stated its dtype.
     is_typed = first in indexed or (is_named and id_type != "auto")
     if not is_typed and _is_text(_beginning(listing, first), reading):
         return None

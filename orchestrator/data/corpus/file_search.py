@@ -3,6 +3,9 @@
 The result is a `Listing`, which can open its files and be sent to a task on another node. Each file has a *mark*, such
 as an ETag or its times of change, by which the cache notices new content without reading it. A repository of the
 Hugging Face Hub is pinned to the commit that was listed.
+
+`list_files` has three cases: `_Walk` searches this machine folder by folder, `_list_remote` searches a URL with one
+listing, and `_list_hub` adds the pinning to that. Each asks a `Selection` which files are no training data.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ class Listing:
         )
 
     def open(self, path: str, block_size: int | None = None) -> BinaryIO:
-        """Open one of the remote files."""
+        """Open one of the remote files. A file of the Hub is read from the listed commit, in large blocks."""
         files = self.file_system
         options = {"block_size": block_size} if block_size else {}
         if _is_hub(files) and self.remote is not None and path in self.remote:

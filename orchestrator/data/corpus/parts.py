@@ -101,7 +101,7 @@ def _groups(listing: Listing, part_bytes: int) -> Iterator[tuple[list[str], int]
 
 
 class _FileRange(TextFiles):
-    """A part of one file. If the content shows that the file cannot be divided, the first part has all of it."""
+    """One range of a file. If the content shows that the file cannot be divided, range 0 yields all of it."""
 
     def __init__(self, config: DataConfig, reading: Reading, part: Part) -> None:
         super().__init__(config.source, config.field, reading, part.listing)
@@ -142,7 +142,11 @@ class _FileRange(TextFiles):
         return self._listing.open(path, _REMOTE_BLOCK)
 
     def _lines(self, file: BinaryIO, path: str) -> Iterator[Document]:
-        """Yield the documents of a range of JSON Lines. Both ends move on to the next row, so neighbours agree."""
+        """Yield the documents of a range of JSON Lines. Both ends move on to the next row, so neighbours agree.
+
+        bytes   | range 0        | range 1        | range 2    |
+        rows    | a      | b        | c     | d       | e      |     part 0 reads a and b, part 1 c and d, part 2 e
+        """
         part = self._part
         low = part.index * part.size
         high = low + part.size if part.index + 1 < part.count else None

@@ -27,7 +27,9 @@ _SCRIPT = re.compile(r"[^/]*\.(py|sh|ipynb)")
 _OF_PIPELINE = re.compile(r"(scripts?|tools)/.*\.(py|sh|ipynb|slurm|sbatch)|(.*/)?logs?/.*\.(log|out|err)")
 _OF_LOGS = re.compile(r"(?<![a-z])logs?(?![a-z])", re.IGNORECASE)
 _NUMBERED = re.compile(r"\d\d")
+# Such as `wiki.txt.gz` or `train-001.txt`.
 _TEXT_SHARD = re.compile(r".*\.te?xt\.(gz|bz2|xz|zstd?)|(.*[/._-])?train[._-]?\d[\d_-]*(of[\d_-]+)?\.txt", re.DOTALL)
+# Such as `stats.json`, `train_manifest.csv`, `wet.paths.gz` or `wget-log`.
 _BOOKKEEPING = re.compile(
     r"(.*[._-])?(stats|statistics|meta|metadata|manifest|index|licenses|languages|results|croissant|schema|summary)"
     r"\.(jsonl?|csv|tsv|ya?ml)|.*\.paths(\.gz)?|wget-log.*|robots\.txt|index\.html.*|(download|wget|aria2c?)\.log"
@@ -41,7 +43,7 @@ _LISTED = re.compile(
     rb"|[ \t]+(out|dir|checksum)=\S+"  # aria2's options of an address
     rb"|total \d\S*|(-[rwx-]{9}\S? +\d+ +\S+ +\S+)?[ \t]*+(" + _SIZE_OR_TIME + rb"[ \t]++){1,6}" + _FILE + rb")?\s*"
 )
-"""A line of a list of addresses, checksums or files."""
+"""A line of a list of addresses, checksums or files: a URL, a line of `sha256sum` or `ls -l`, or `a.jsonl.gz 1234`."""
 _ADDRESS = re.compile(rb"^\w+://\S+\.(gz|zstd?|xz|bz2|parquet|jsonl?)(\?\S*)?\s*$", re.MULTILINE)
 _MAX_LISTED = 1024
 """The bytes of a line in such a list."""
@@ -54,6 +56,7 @@ _NO_IDS = re.compile(
     r"(?<![a-z])(labels|lengths|lens|masks?|offsets|idx|index|indices|embeddings|scores|weights)(?![a-z])"
 )
 """Words in the names of arrays that accompany token ids."""
+# Such as `attention_mask`, `position_ids` or `doc_lens`, and all words of `_NO_IDS`.
 _COMPANION = re.compile(
     r"(?<![a-z])((attention|attn|loss|labels?|pad(ding)?)[_-]?masks?|(pos(ition)?|(token[_-]?)?type|segment|doc(ument)?"
     rf"|seq(uence)?|label|target)[_-]?(ids?|lens|lengths)|positions|targets|label|sizes)(?![a-z])|{_NO_IDS.pattern}"
@@ -69,7 +72,16 @@ def is_about(path: str) -> bool:
 
 
 def side_files(paths: Sequence[str], peek: Callable[[str], bytes]) -> set[str]:
-    """Return the files that only describe the files of rows among `paths`. `peek` returns the beginning of one."""
+    """Return the files that only describe the files of rows among `paths`. `peek` returns the beginning of one.
+
+    There are three kinds of folders:
+
+    - Without files of rows, the corpus is plain text, and `_beside_text_shards` decides.
+    - If all files but those of rows are lists, bookkeeping, licences or scripts, the folder is a download, and all of
+      those are side files.
+    - Otherwise it also has a person's own texts. Beside compressed rows or Parquet, the lists, bookkeeping and licences
+      are still side files. Beside uncompressed rows, nothing is.
+    """
     rows = {path for path in paths if ROWS.fullmatch(path.lower()) and not is_about(path)}
     if not rows:
         return _beside_text_shards(paths, peek)

@@ -51,6 +51,12 @@ def held_out_files(paths: Sequence[str], by_pairs: bool = True) -> set[str]:
     A name alone does not decide: "test of time.txt" is none, even beside "train travel.txt". The other files must show
     that the folder is divided, by `train` in the same place or by being numbered parts. With `by_pairs`, a second
     held-out split in the same place shows it, too.
+
+        files                                           held out      because
+        wiki.train.txt, wiki.test.txt                   the second    `train` is in the same place
+        en/part-00.jsonl.gz, en/val.jsonl.gz            the second    the other file is a numbered part
+        all.jsonl, val.jsonl, test.jsonl                the last two  they are a pair (`by_pairs`)
+        notes.txt, test.txt                             none          nothing shows that the folder is divided
     """
     suspects = {path: _plain(path) for path in paths if HELD_OUT.search(path.lower()) and _is_data(_plain(path))}
     if not suspects:
@@ -82,6 +88,8 @@ def _paired_splits(paths: Sequence[str]) -> set[str]:
     A folder such as `test/` counts only if it has nothing but rows, unlike that of a program or of notes. Among
     other files than rows, `test/cases.jsonl` and `dev.json` do not count either, unless they are compressed.
     """
+    # `places` maps a name with `*` for its split to (split, the path up to the split's file or folder, name) of each
+    # file. `mixed` has those shortened paths that also lead to other files than rows.
     places: dict[str, list[tuple[str, str, str]]] = defaultdict(list)
     mixed = set()
     has_only_rows = all(ROWS.fullmatch(_plain(path)) for path in paths)
@@ -159,7 +167,11 @@ def _numberless(path: str) -> str:
 
 
 def _shape(path: str, split: re.Pattern[str]) -> str:
-    """Return what the files of all splits have in common: `data/*-0-of-0.parquet`, or `data/*/.txt`."""
+    """Return a path with `*` for the name of its split, so that the files of different splits can be matched.
+
+    `data/test-1-of-4.parquet` gives `data/*-0-of-0.parquet`. Below a split's folder, only the ending counts:
+    `data/test/a.txt` gives `/data/*/.txt`.
+    """
     starred = split.sub("*", path)
     folder, star, rest = f"/{starred}".partition("/*/")
     return f"{folder}/*/{_ending(rest)}" if star else _numberless(starred)

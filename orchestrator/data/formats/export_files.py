@@ -32,6 +32,11 @@ def exports_in(paths: Collection[str], peek: Callable[[str], bytes]) -> tuple[se
     """Return the files that have the chats of an export, and those that only came with them.
 
     `peek` returns the beginning of a file.
+
+        program            chats                              companions
+        ChatGPT, Claude    conversations.json                 the ratings, or in a whole export all other files
+        Telegram           result.json                        folders such as photos/ and voice_messages/
+        WhatsApp           _chat.txt, WhatsApp Chat ....txt   IMG-20260201-WA0001.jpg, 00000012-PHOTO-....jpg, *.vcf
     """
     chats = set()
     paths = set(paths)

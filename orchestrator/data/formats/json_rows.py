@@ -3,6 +3,12 @@
 `_rows` tells these three forms apart by peeking at the first value, and `rows/rows.py` finds the document in each row.
 `field` is `data.field`, and a *place* is the file and line that an error names.
 
+    {"text": "a"} {"text": "b"}                    one after the other, as in JSON Lines: `_values`
+    [{"text": "a"}, {"text": "b"}], or ["a", "b"]  an array: `_elements`
+    {"version": 1, "data": [{"text": "a"}]}        a list inside one object: `_rows_in_object`
+
+A messenger's export is a fourth form, whose reader calls `lists_of_messages`.
+
 Python's `json` parses every value, and `_Scanner` only feeds it. `ijson` cannot take its place: it refuses the `NaN` of
 an empty cell in pandas, and its fast parser makes another character of half an emoji, as in a tweet that was cut off.
 """
@@ -180,8 +186,10 @@ def _rows_in_object(scanner: _Scanner, field: str, reading: Reading) -> Iterator
     has_text = list_name not in _LIST_NAMES and any(
         isinstance(member, str) and member[_LONG_TEXT:] for member in members.values()
     )
-    if scanner.next() or has_text or has_document(members, field):  # then the list is only a part of a row
+    # If further values follow or the object has a text itself, the list did not hold the rows, and the file is refused.
+    if scanner.next() or has_text or has_document(members, field):
         if matching_names([list_name], field):
+            # The reader of rows refuses this one, with the advice for a field that has a list.
             yield {list_name: [""]}, place
         raise no_field(place, field, [*members, list_name])
     reading.notes.add(Topic.LIST, list_name if list_name in _LIST_NAMES else "", f"'{list_name[:40]}' in {file}")

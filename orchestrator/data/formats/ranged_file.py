@@ -17,7 +17,7 @@ FIRST_BYTES = 2**22
 """The first request for a whole file is small, since a preview reads no more."""
 PROBE_BYTES = 2**16
 STRETCH = 1.25
-"""The last request of a range may be this many blocks, to save a further one for a small rest."""
+"""The last request of a range may be this many times the read-ahead, which saves a request for a small rest."""
 GAP_BYTES = 2**20
 """A shorter gap between two expected ranges is fetched with them, to save a request."""
 
@@ -47,7 +47,7 @@ class RangedFile(io.BufferedIOBase):
         """Start -> bytes, the least recently read first. They do not overlap."""
 
     def expect(self, ranges: Iterable[tuple[int, int]], readers: int = 1) -> None:
-        """Read ahead only within these ranges, in which this many readers advance by turns."""
+        """Read ahead only within these ranges, which `readers` streams, such as Parquet's columns, share."""
         self._ahead = self.blocksize // max(1, readers)
         self._expected = []
         for start, end in sorted(ranges):

@@ -29,14 +29,18 @@ _DECODER = json.JSONDecoder()
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 HEADER_LINES = 30
 """Lines in which the header is searched."""
+# A first line whose first separator comes early and has no space after it: `id,text`, but not `Well, then`.
 _LIKE_NAMES = re.compile(rb"(?=[^,;\t|\r\n]{0,60}+[,;\t|][^ ])([^\r\n]{3,1024}+)[\r\n]")
 _COLUMN_NAME = re.compile(r"([\w.#:()-]{1,40}( [\w.#:()-]{1,20}){0,3})?")
 
+# The line that begins a message of a mailbox: `From mira@example.org Sun Feb  1 10:00:07 2026`.
 ENVELOPE = re.compile(rb"From [^\n]{1,200} (Mon|Tue|Wed|Thu|Fri|Sat|Sun) \w{3} +\d+ \d\d:\d\d[^\n]{5,24}\n")
 _MAILBOX = re.compile(ENVELOPE.pattern + rb"[\w-]+: ")
 _PATCH = re.compile(rb"From [0-9a-f]{40,64} Mon Sep 17 00:00:00 2001")
 """`git format-patch` writes this envelope. Among source code, a patch is a text like the others."""
+# The line that begins an article of wikiextractor: `<doc id="12" url="..." title="Anarchism">`.
 ARTICLE = re.compile(rb'<doc id="[^"\n]*" [^\n]*title="[^\n]*">\r?\n')
+# The beginning of a table of Stack Exchange's dump: `<?xml ...?> <posts> <row Id="`.
 _TABLE = re.compile(
     rb'<\?xml[^>]*>\s*(?:<!--.*?-->\s*)?<(posts|comments|badges|posthistory|postlinks|tags|users|votes)>\s*<row Id="',
     re.DOTALL,

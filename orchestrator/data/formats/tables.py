@@ -3,6 +3,13 @@
 The separator is the one with which a line names the column of `data.field`, and that line is the header.
 `csv.Sniffer` goes by the cells instead, which misleads it in prose: it takes apostrophes for quotes and commas for
 separators, and finds nothing below a title or in a single column.
+
+    sep=;               optional: Excel's line that names the separator
+    Reviews of 2025     titles above the header are skipped
+    id;text             the header, which `_find_header` finds
+    1;"Good; cheap"     rows, which `_Rows` reads
+    2;"No" she said     quotes that do not enclose a cell stay text
+    3;Good; cheap       refused, because a cell too many may be the rest of the text
 """
 
 from __future__ import annotations

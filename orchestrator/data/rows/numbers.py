@@ -3,6 +3,10 @@
 `rows.py` calls it for data that is already tokenised, and for the further columns that a custom loss asks for, such as
 weights. A cell may be a list, an array, a tensor, or a list printed as text. Padding is removed, and a token with a
 negative label is stored as `~id` (that is, -id - 1), which leaves it out of the loss.
+
+    input_ids       [   5,  6, 7, 0]
+    labels          [-100,  6, 7, 0]     ->  TokenRow.ids [~5, 6, 7]
+    attention_mask  [   1,  1, 1, 0]
 """
 
 from __future__ import annotations

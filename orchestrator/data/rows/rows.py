@@ -5,6 +5,9 @@ Conversations, preference pairs and exported chats are only recognised here. An 
 The readers of files call `documents_in` or `table_documents` for each row. In them, `field` is `data.field`, `place`
 names the file and row for errors, `columns` are the further numbers that a custom loss asks for, and `notes` counts
 what is skipped or ignored, for the report at the start of a run.
+
+In preference tuning, `field` is `PAIR_FIELD`, and each row gives two conversations: the chosen and the rejected one. In
+the names below, *words* are a text or a conversation, as opposed to token ids.
 """
 
 from __future__ import annotations
@@ -232,7 +235,13 @@ def _pair(row: object, place: str, is_table: bool) -> tuple[Document, ...]:
 def document_in(row: object, field: str, place: str) -> Document:
     """Return the text in a row's field, or else its conversation; nothing if it is empty or null.
 
-    Raises DataError, which begins with `place`, when the row has neither.
+    Raises DataError, which begins with `place`, when the row has neither. These forms are tried in order:
+
+        [{"role": ...}, ...]              a bare list of turns
+        field `a.b` or `q,a`              a nested field, or a question and its answer
+        {"text": "..."}                   a text, unless it is a list of turns that was printed into a cell
+        {"messages": [...]}               a conversation, in any shape of `conversation_shapes.py`
+        {"Text ": "..."}                  the field, with other letter case or spaces
     """
     if row is None or row == {}:
         return b""

@@ -85,7 +85,7 @@ def plan_conversations(
     keeps_all: bool = False,
     noun: str = "conversation",
 ) -> ConversationSamples:
-    """Split the conversations of `source`, whose `index` is that of `Tokenised`.
+    """Split the conversations of `source`. `index` has the length and the first counted token of each, shape [N, 2].
 
     With `keeps_all`, those without a counted token are samples, too. `noun` is what errors call them.
     At least one is held out unless the share is 0. Raises DataError when none is left to train on.

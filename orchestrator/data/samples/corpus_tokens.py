@@ -65,6 +65,20 @@ class CorpusTokens(Microbatches):
     In a corpus of conversations, each one takes the place of a window, and tokens that do not count are `~id`.
 
     What training does not need is read on first use, and may raise DataError then.
+
+    Validation takes the first of these that the run has: the stored rows of an earlier training (`validation_set`), the
+    source `data.validation` (`validated_on`), the clean held-out samples (`_clean`), or all held-out samples
+    (`_planned`). `source.py` sets the first two after construction.
+
+    Args:
+        corpus: the token ids.
+        windows: the division into training and held-out samples, at the run's first `seq_len`.
+        train: the run's training settings.
+        begin: the run's first step and sample.
+        description: the summary of the data, if the caller has it already. Leaks are then not looked for.
+        data: the settings of this source.
+        copies: what was done about equal documents.
+        split: for remote shards, the clean samples that the driver has found (`shard_split.py`).
     """
 
     def __init__(
@@ -82,6 +96,7 @@ class CorpusTokens(Microbatches):
         self._corpus = corpus
         self._planned = windows
         self._split = split
+        # The sequence of lengthened rows, by the sample numbers at which the rows were lengthened.
         self._longer: dict[tuple[int, ...], Epochs] = {}
         self._packed: PackedSamples | None = None
         self.validated_on: CorpusTokens | None = None

@@ -25,7 +25,7 @@ from orchestrator.data.samples.windows import Windows, windows_around
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 
 MAX_PASSAGES = 512
-"""The maximum number of held-out passages. Their places are a setting, which tickets carry."""
+"""The maximum number of held-out passages. Their ranges are a setting, which has to fit into a ticket."""
 _RANGES = re.compile(r"\d{1,18}\+\d{1,18}(,\d{1,18}\+\d{1,18})*")
 _BASE = 0x9E3779B97F4A7C15
 _TOKENS_AT_ONCE = 2**20

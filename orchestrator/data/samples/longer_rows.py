@@ -5,8 +5,15 @@ The corpus stays divided into rows of the first length, so that text which the e
 The shorter rows that an epoch has not read are joined in the order of the corpus, and cut anew. So neighbours give
 unbroken text, and where a row between them is missing, a separator begins a new document. Later epochs join all rows.
 
-Which rows were read follows from the epoch's permutation. A large corpus is divided into regions, so that a sample has
-to ask that only for its own region. Each gives the same number of samples, which leaves a few percent of it unused.
+Which rows were read follows from the epoch's permutation. A large corpus is divided into *regions*, so that a sample
+inverts the permutation only for its own region. All regions give the same number of samples, which leaves a few percent
+of their rows unused.
+
+For example, T goes from 2 to 4 when the epoch has read the rows 1 and 4:
+
+    rows of T = 2        0  1  2  3  4  5
+    rest of the epoch    [0, separator, 2]  [3, separator, 5]     the separator replaces a row's first token
+    later epochs         [0 1]  [2 3]  [4 5]
 """
 
 from __future__ import annotations

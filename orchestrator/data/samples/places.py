@@ -2,6 +2,10 @@
 
 The cache has only token ids. So a document's number follows from its place among them, and its file and row from
 reading the source again up to that document.
+
+`places_of` goes from token ranges (`SampleSpans`) to numbers of documents (`_documents`), to files and rows (`_rows`),
+and to text (`_words`). If a step is not possible, the text has what is known: "a.jsonl, row 7", else "corpus, document
+12", else "corpus from token 4,097".
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from orchestrator.data.tokens.preparation import begin_written, documents_of
 from orchestrator.data.tokens.tokenised import Tokenised
 
 QUICK_BYTES = 32 << 20
-"""A participant reads a source of up to this size again, which takes seconds. Of a larger one it names documents."""
+"""A source of up to this size is read again, which takes seconds. For a larger one, only documents are named."""
 _COUNTED_AT_ONCE = 1 << 22
 _WITH_ROWS = re.compile(r"\.(jsonl?|ndjson|[ct]sv|parquet|arrow)\b")
 

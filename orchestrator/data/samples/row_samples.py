@@ -22,7 +22,12 @@ from sharding.packed_rows import TEXT_START
 
 
 def sample_tokens(rows: Iterable[Tokens], seq_len: int, padding: int) -> Int32:
-    """Return the sample [T + 1] that has these rows one after the other. What does not fit is cut."""
+    """Return the sample [T + 1] that has these rows one after the other. What does not fit is cut.
+
+        rows [a, b, c] and [d, e], T = 6    ->    | a  b  c | ~(d | TEXT_START)  e | ~padding  ~padding |
+
+    `~id` leaves a token out of the loss, and the bit `TEXT_START` tells the model that another row begins.
+    """
     sample = np.full(seq_len + 1, ~padding, np.int32)
     start = 0
     for row in rows:

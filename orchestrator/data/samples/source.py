@@ -4,6 +4,11 @@
 each source it opens the token ids (`stored/opening.py`), divides them into training and held-out samples, and wraps
 them in `CorpusTokens`. It then combines the sources of a mix, and attaches `data.validation`. Lessons, preference pairs
 and live sources are left to extensions. Throughout, `on_build` is called before tokenising, which may take long.
+
+A run validates on one of three things: a held-out share of each source (`data.holdout`), a source of its own
+(`_with_validation`), or the stored rows of an earlier training in `data.kept_tokens` (`_with_validation_set`). In a
+resumed run, the data must have the recorded `data.fingerprint`. If they do not, `open` tries the ways in which earlier
+releases have read them.
 """
 
 from __future__ import annotations
@@ -133,9 +138,12 @@ class OpenTokens:
             )
         field = entry.get("field") or self.data.field
         data = replace(self.data, source=entry["source"], field=field, mix=[], validation="", holdout=0.0)
+        # The entry has the fingerprint that the run's owner has signed. That of shards can be checked by their
+        # manifest.
         if covers_blocks(signed := entry.get("fingerprint", "")):
             open_signed(data, signed)  # before anything else at that address is downloaded
         tokens = self.open_source(data, FirstSample(), on_build)
+        # The owner may have signed the tokens as an earlier release has read them.
         if signed and signed != tokens.corpus.record.fingerprint and (earlier := earlier_reading(data)):
             opener = replace(self, adds_ends=self.adds_ends and earlier.adds_ends)
             return opener.open_source(earlier.data, FirstSample(), on_build)
@@ -201,9 +209,11 @@ class OpenTokens:
         """Open the training data, and attach the samples of `data.validation` as its validation."""
         data = replace(self.data, validation="", holdout=0.0)
         train = replace(self.train, validate_every=0)
+        # If a resume has added `data.validation`, the earlier share stays held out, so that the samples stay the same.
         begin = self.begin if data.earlier_holdout else replace(self.begin, held_out="")
         tokens = OpenTokens(replace(data, holdout=data.earlier_holdout), train, begin, self.adds_ends)._open(on_build)
         *trained, corpus = self.corpora(on_build)
+        # The validation source is opened like a training source: all of its "training" samples are validated on.
         train = replace(train, seed=train.validation_seed)
         opener = OpenTokens(replace(data, source=self.data.validation, mix=[], shuffle=True), replace(train, pairs=0))
         with _about_validation():
@@ -265,7 +275,11 @@ class OpenTokens:
     def open_source(
         self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()
     ) -> CorpusTokens:
-        """Open one source. `held` is the text that it holds out wherever it has it. Raises DataError."""
+        """Open one source, and divide it into training and held-out samples. Raises DataError.
+
+        The division is by `data.holdout`, unless an earlier run's held-out text has to stay held out. That text is
+        given as token ranges in `begin.held_out`, or as hashes in `held`, which are searched for in this source.
+        """
         corpus = open_ids(data, on_build, self.adds_ends, self._columns)
         planned = self._planned(corpus, data)
         copies = Copies(corpus.record.copies)
@@ -358,6 +372,7 @@ def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> T
         return open_rows(data.fingerprint, train.microbatch_size, data.round_timeout_s)
     if data.source != NO_CORPUS:
         return OpenTokens(data, train, begin)
+    # This site has no corpus. It either only computes, or keeps tokens that other participants send to it.
     if not data.kept_tokens:
         return _no_tokens
     open_shared = _OPEN_SHARED_TOKENS.require("data.kept_tokens without a source")

@@ -2,6 +2,9 @@
 
 `Steering` records those changes. Each change of the mix begins a *phase*, in which the sources take turns by their new
 weights (`mix.py`). A sample still follows from its number alone, so all participants agree on it.
+
+If the mix changes from A alone to equal shares of A and B at sample 100, the samples 0 to 99 are A's samples 0 to 99.
+The later ones alternate between A's 100, 101, ... and B's 0, 1, ...
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ class SteeredTokens(Microbatches):
 
     def _first_sample(self, step: int) -> int:
         steering = self._steering
-        # A source's steps leave out those with which this run has calibrated its codec.
+        # `step` does not count the steps that calibrate the codec, but `steering` does, so add those of this run.
         calibrated = sum(codec_step >= steering.first_step for codec_step in steering.codec_steps.calibrating)
         return steering.sample_at(step + calibrated)
 

@@ -10,6 +10,12 @@ W - 1 of them.
 
 The held-out blocks depend on the number of tokens, T and the share, but not on the run's seed. So runs with different
 seeds are comparable, and a run that resumes with another seed does not train on its validation data.
+
+With T = 4 and a held-out block of W = 3, these are the tokens of each window:
+
+    window      0       1       2        3 to 5            6
+    training    0..4    4..8    8..12                      24..28
+    held out                             13..17, 17..21
 """
 
 from __future__ import annotations

@@ -66,7 +66,11 @@ class FileIds:
         return ends
 
     def read(self, start: int, stop: int) -> Tokens:
-        """Return a range of the ids, with the added ones."""
+        """Return a range of the ids, with the added ones.
+
+        With the stored documents `a b | c` and the added end E, the ids are `a b E c E`, and `_added_at` is [2, 4].
+        `before` and `until` count the added ids before `start` and before `stop`, which gives the stored range.
+        """
         if self.added_end is None:
             return self.stored(start, stop)
         before, until = np.searchsorted(self._added_at, (start, stop)).tolist()

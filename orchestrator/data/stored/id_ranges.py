@@ -2,6 +2,12 @@
 
 A file is cut at multiples of a size. Each cut moves on to the next end of a document, if that is near, so that the
 later phases find equal documents. Neighbouring tasks find the same cut on their own.
+
+    multiples of the size    |            |            |
+    documents                | a    | b      | c    | d   | e
+    ranges                   | 0             | 1          | 2
+
+`shard_writer.py` runs one task for each range. A task's result is a `Segment`, as for text (`segments.py`).
 """
 
 from __future__ import annotations

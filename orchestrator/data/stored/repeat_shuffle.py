@@ -7,6 +7,9 @@ It is a shuffle in three rounds of tasks, of which each has about one *run* of c
 3. `list_repeats` makes a run's rows of `Tokenised.repeats`.
 
 Each task reads one range from each file of the round before.
+
+A *segment* is the result of one task of the first phase (`segments.py`), and an `Extent` is a range of a working file.
+Each task first looks for the receipt of an earlier attempt (`work.recall`), and writes its own last (`work.remember`).
 """
 
 from __future__ import annotations

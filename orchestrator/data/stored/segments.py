@@ -5,6 +5,12 @@ without encoding it: one that an earlier attempt has finished, or one of another
 the same part and take turns with its segments, which spreads a file that cannot be divided.
 
 A *part* is the share of a corpus's files that one task reads (`corpus/parts.py`). `shard_writer.py` runs the tasks.
+
+    corpus     | part 0                            | part 1     |
+    segments   | 0      | 1      | 2      | 3      | 0    | 1   |
+    lane       | 0      | 1      | 0      | 1      | 0    | 0   |     here, part 0 has two lanes
+
+Each segment becomes one working file: its ids, and then a `DOCUMENT` record for each of its documents.
 """
 
 from __future__ import annotations
@@ -70,7 +76,7 @@ class Encoding:
     """Result of `JobRecord.key`."""
     segment_bytes: int
     are_written: bool
-    """Result of `begin_written` for the whole corpus."""
+    """Whether the corpus's texts have the markup of the chat template already; see `begin_written`."""
     conversations: bool
 
 

@@ -13,6 +13,11 @@ with BLAKE2b, and with zeros for the leaves up to a power of two). The manifest 
 all shards, so a list of hashes would be fetched for nearly each of them; with the path, a sample takes one request.
 
 `migrations/shards_1.py` has what differs in version 1.
+
+    block 0                                  block 1
+    | ids 0 .. 1023 | id 1024 | path |       | ids 1024 .. 2047 | id 2048 | path | ...
+
+A path has 16 bytes for each level of the tree: the hash of the sibling, from the leaf upwards.
 """
 
 from __future__ import annotations

@@ -160,7 +160,17 @@ def write_shards(
 
 
 class _Job:
-    """One call of `write_shards`."""
+    """One call of `write_shards`.
+
+    If the folder has a manifest, `run` only checks that the shards are those of this source and tokenizer. Otherwise
+    `_write` goes through these phases, each of which needs all results of the one before:
+
+    1. Claim the folder, and make the *segments*, working files with the ids of consecutive documents: `_begin` and
+       `_encode` for text, or `_copy` for a source that has token ids (`BinFiles`).
+    2. `_settle` makes sure that an earlier attempt had the same segments.
+    3. `_find_repeats` finds the equal documents.
+    4. `_write_cut` writes each shard, and each file of the tables.
+    """
 
     def __init__(
         self,
@@ -182,6 +192,7 @@ class _Job:
         self._choice = TokenizerChoice(config)
         self._left = notes + Notes()
         """The notes on the files that were left out. Such files come and go, so the manifest does not name them."""
+        # The stamp changes with the source's files, and is None if they have no reliable marks.
         self._stamp = corpus.stamp()
 
     def run(self, sizes: _Sizes) -> Written:
@@ -438,7 +449,7 @@ class _Job:
 
 
 class _Tally:
-    """Reports the progress of encoding. A lane weighs as much as its share of the stored bytes."""
+    """Reports the progress of encoding. A *lane* is one task's share of the corpus, and weighs by its stored bytes."""
 
     def __init__(self, lanes: Sequence[Lane], progress: Callable[[Progress], None]) -> None:
         self._weights = [lane.part.size / lane.count for lane in lanes]

@@ -80,7 +80,11 @@ class TokenFile:
 
 
 def open_token_file(place: Place, name: str, size: int, id_type: str, vocab_size: int) -> TokenFile:
-    """Return the layout of a file of this size. `id_type` is `data.id_type`. Raises DataError and StoreError."""
+    """Return the layout of a file of this size. `id_type` is `data.id_type`. Raises DataError and StoreError.
+
+    The layouts with a header or an index are tried first. Any other file is taken for bare ids, after `_other_format`
+    and `_check_narrow` have looked for signs that it is something else.
+    """
     where = f"{name} of '{place.source}'"
     beginning = place.part(name, 0, min(size, _PEEKED_BYTES)) if size else b""
     check_pointer(beginning, where)

@@ -2,6 +2,11 @@
 
 A task writes its file, and then a receipt with its result. A result counts only with an undamaged receipt and files of
 the right size, so this needs no atomic writes. Whoever reads a range of such a file checks its hash.
+
+    work-NAME.part       | content 0 | content 1 | ...       one `Extent` for each content
+    work-NAME.receipt    | hash of the rest: 32 characters | JSON: [size of each file, result] |
+
+A task calls `recall`, and if that returns nothing: `read` → `write` → `remember`.
 """
 
 from __future__ import annotations
@@ -109,7 +114,10 @@ def receipt_name(name: str) -> str:
 
 
 def spans(extents: Iterable[Extent], size: int, overlap: int = 0) -> Iterator[Span]:
-    """Cut the bytes of the extents into spans of `size`, of which each also has the first `overlap` of the next."""
+    """Cut the bytes of the extents into spans of `size`, of which each also has the first `overlap` of the next.
+
+    Extents of 5 and 4 bytes, with `size` 4 and `overlap` 1, give the bytes 0 to 4, 4 to 8, and last byte 8 alone.
+    """
     waiting: list[Extent] = []
     start = end = 0  # counted from the first extent that is waiting
     for extent in extents:

@@ -3,6 +3,9 @@
 A model works well only on text that begins and ends as in its training. `ChatTokenizer` knows which ids open a text,
 which ids stop generation, and how a conversation is rendered, and it writes the same into an export. With *document
 masks* (`model.mask_documents`), a token attends only to its own document, which begins with the separator.
+
+A text is encoded as `[document_start] [beginning] text`. The first id exists only for a model with document masks, and
+the second only if the tokenizer adds a BOS. A conversation gets what its template writes instead.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 An entry of the cache is `<key>.tokens` and `<key>.json`. The first has the ids, then for conversations an index and the
 columns, and last the table of repeated documents. The record is written last, and its hashes reveal damage.
 `tokenised.py` chooses the keys and builds the entries.
+
+    texts    | ids                | repeats |
+    rows     | ids, as int32      | index: length and first counted token of each row | columns | repeats |
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ are *rows*: each stays a sample of its own, and is stored as int32, with `~id` f
 Rows of ids without such tokens may instead be *joined* into one running text.
 
 Texts are encoded in batches on all cores, in memory that does not grow with their number.
+
+`write_ids` chains generators, so a document passes all of them before much more is read: `encode_documents` →
+`_joined`, if rows are joined → the file → `record_ids`, which counts and hashes, and at the end appends the index, the
+columns and the repeats. `id_store.py` draws the file.
 """
 
 from __future__ import annotations
@@ -107,7 +111,7 @@ def write_ids(
 def encode_documents(
     corpus: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
 ) -> tuple[np.dtype[Any], Encoded]:
-    """Return the type of the ids, and each document with its ids. `known` are those of the first documents.
+    """Return the dtype of the ids, and each document with its ids. `known` has ready ids of the first documents.
 
     The first document decides whether they are texts, conversations or token ids. Raises DataError when the corpus
     has several kinds.

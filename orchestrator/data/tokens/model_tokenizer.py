@@ -218,6 +218,9 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
         settings[TOOL_TEMPLATE] = templates["tool_use"]
     if others := {name: text for name, text in templates.items() if name not in ("default", "tool_use")}:
         settings[FURTHER_TEMPLATES] = others
+    # Up to three definitions result. `current` has all tokens that any file declares. A stored run may instead have
+    # `listed`, with only the tokens that tokenizer_config.json lists, or `split_by_class`, which splits text as the
+    # tokenizer's class in transformers does. Only for Llama's classes does `current` build on that splitting.
     split_by_class = as_its_class_splits(
         decoded(definition), config, lambda: _json_object(source, CONFIG, read).get("model_type")
     )
@@ -250,7 +253,11 @@ def _by_id(tokens: object) -> list[Any]:
 
 
 def _all_tokens(definition: str, config: dict[str, Any], older: dict[str, Any], numbered: dict[str, Any]) -> list[Any]:
-    """Return the tokens that any file beside tokenizer.json names, in the order in which transformers adds them."""
+    """Return the tokens that any file beside tokenizer.json names, in the order in which transformers adds them.
+
+    `config` is the content of tokenizer_config.json, `older` that of special_tokens_map.json, and `numbered` that of
+    added_tokens.json.
+    """
     both = config | older
     extra = both.get("extra_special_tokens")
     named = {key: both.get(key) for key in _NAMED_TOKENS} | {key: both[key] for key in both if key.endswith("_token")}

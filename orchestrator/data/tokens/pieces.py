@@ -3,6 +3,10 @@
 The `tokenizers` library needs 200 times the size of a text, and one core. Where a text may be cut depends on the
 tokenizer, and many treat the beginning of a text in a way of their own. So each cut is tried: the ids of the text
 before it must not change when the text after it follows. The next piece begins with that context, and drops its ids.
+
+    text       | ............ context | ....................... |
+    piece 0    | ............ context |
+    piece 1                 | context   ....................... |     `Piece.context` counts the ids to drop
 """
 
 from __future__ import annotations

@@ -48,7 +48,8 @@ def documents_of(
 ) -> Iterable[Document]:
     """Return the documents that are encoded: those of the corpus, divided at end-of-text marks, and not held out.
 
-    `are_written` is that of `_with_written_rows`, and `columns` are those with which the corpus was opened.
+    For a part of a corpus, `are_written` is the result of `begin_written` for the whole. `columns` are those with which
+    the corpus was opened.
     """
     documents = _divided(corpus, config, notes, tokenizer, are_written)
     if not config.sources_left_out:
@@ -117,7 +118,10 @@ def _with_written_rows(
 
 
 def _opening(tokenizer: SubwordTokenizer) -> re.Pattern[str]:
-    """Return a pattern for how a conversation begins: with the mark of a turn, perhaps after the first token."""
+    """Return a pattern for how a written conversation begins, such as `<|im_start|>` or `<s>[INST]`.
+
+    That is the markup which opens a turn, perhaps after the BOS token (`first`).
+    """
     marks = {name for name in tokenizer.added.values() if _OPENS_TURN.search(name) and _MARKUP.fullmatch(name)}
     first = tokenizer.special_tokens.get("bos_token", "")
     leads = []

@@ -136,6 +136,7 @@ def _entry(
         except MaskedRowError:
             build(key, joins_rows=False)
 
+    # The first entry joins rows of token ids into running text if it can: if they have no columns and no masked tokens.
     entry = cached(folder, key, listing_notes, on_build, partial(build, key, not columns))
     if config.joins_rows or entry.index is not None or not entry.record.has_given_ids:
         return entry
