@@ -78,6 +78,7 @@ def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console)
     else:
         _print(entries, url, verify, console)
         newest = next((checkpoint.manifest for checkpoint in entries if checkpoint.manifest is not None), None)
+        # In a *kept* store, the checkpoints are spread over the members' disks, so this machine may lack some stages.
         if newest is not None and is_kept(store) and (elsewhere := missing_bytes(store, newest)):
             stages = ", ".join(map(str, elsewhere))
             console.print(f"Other members keep the data of stage {stages} of the newest one. It is not checked here.")

@@ -49,7 +49,11 @@ def boundary_config(saved: SavedModel) -> dict[str, Any]:
 
 
 def boundary_weights(saved: SavedModel) -> list[Weight]:
-    """Return what each boundary has learned, and the levels that it rounds to. Raises CheckpointError."""
+    """Return what each boundary has learned, and the levels that it rounds to. Raises CheckpointError.
+
+    The checkpoint has the state of a boundary as one matrix: `rows` rows of the table, and then the `kept` rows of the
+    basis. A basis of zeros stands for the identity.
+    """
     rows = 2 * (min(saved.model.vocab_size, LISTED) + 1)
     weights = []
     thresholds, levels = _levels()
@@ -64,7 +68,11 @@ def boundary_weights(saved: SavedModel) -> list[Weight]:
 
 
 def _levels() -> tuple[Floats, Floats]:
-    """Return thresholds and values of the codes, those of b bits from place 2^b on."""
+    """Return the thresholds and the values of the quantisers of 1 to `MOST_BITS` bits, each in one array.
+
+    index     | 0 1    | 2 3   | 4 .. 7 | 8 .. 15 | ...
+    content   | unused | 1 bit | 2 bits | 3 bits  | ...     b bits have 2^b values, and one threshold fewer
+    """
     thresholds, levels = np.zeros((2, 2 << MOST_BITS), np.float32)
     for bits in range(1, MOST_BITS + 1):
         best = normal_levels(bits)

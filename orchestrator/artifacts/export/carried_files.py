@@ -1,4 +1,9 @@
-"""The files of the pretrained model that training has not changed, and that an export therefore keeps."""
+"""The files of the pretrained model that training has not changed, and that an export therefore keeps.
+
+These are its licences and its processor's config, and its tokenizer's further files if the run has the same vocabulary.
+A folder is listed and searched by patterns. On the Hub, only the names in `OF_MODEL` and `OF_TOKENIZER` and the
+processor's configs are asked for.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from sharding.pretrained.wrong_files import read_small_file
 OF_TOKENIZER = ("tokenizer.model", "vocab.json", "merges.txt", "added_tokens.json")
 """The tokenizer's files. llama.cpp's converter needs `tokenizer.model`."""
 OF_MODEL = ("LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md")
-"""These are asked for on the Hub. Of a folder, all files with names like the following are taken."""
+"""The licences and notices."""
 _OF_TOKENIZER = re.compile(
     r"(tokenizer|spiece|sentencepiece.*)\.model.*|vocab\.\w+|merges\.txt|(added_tokens|tekken)\.json|.*\.tiktoken"
 )
@@ -26,7 +31,7 @@ _OF_MODEL = re.compile(
 _REPLACED = re.compile(
     r"\..*|.*\.(safetensors|bin|pth?|index\.json)|(adapter_|generation_)?config\.json|special_tokens_map\.json|chat_template\..*"
 )
-"""The export has their content in files of its own."""
+"""Weights, configs and hidden files. They are neither copied nor reported: the export writes its own."""
 MAX_BYTES = 64 << 20
 
 

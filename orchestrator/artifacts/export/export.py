@@ -5,6 +5,16 @@ tokenizer and the model card, and writes them to a folder that changes only at t
 the pretrained model that the run has started from, if any.
 
 Only a few rows of one tensor are in memory at a time, and torch is imported only for a custom block.
+
+Every export has the tokenizer and README.md. The rest depends on the model:
+
+    whole model          config.json, generation_config.json, model*.safetensors, and a Modelfile if Ollama can run it
+    adapter              adapter_config.json, adapter_model.safetensors
+    with a custom block  also the user's layer as block.py, and the modules that run it (`custom_block.py`)
+    with `boundaries`    also modeling_tessera.py and tables, for the channels that a codec replaced (`boundaries.py`)
+
+A *generic* model is computed by the modules of transformers, and a *new architecture* is a model that was trained from
+scratch from a config.json.
 """
 
 from __future__ import annotations
@@ -179,7 +189,7 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool, of_block: dict[
     if generation.get("max_length") == original.get("max_position_embeddings", 0):
         generation["max_length"] = saved.context  # `generate` would stop at the base model's length
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
-    if model.is_new_architecture:  # that version has written its config
+    if model.is_new_architecture:  # its config was written by the run's version of transformers
         tokens["transformers_version"] = f"{model.transformers_version}.0"
     of_boundaries = boundary_config(saved) if saved.boundaries else {}
     config = config_of(model, dtype, original) | tokens | of_block | of_boundaries

@@ -233,7 +233,8 @@ class TextModel:
     def _hidden(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
         """Return the head's input for the tokens from `first` on; the cache has those before."""
         device = next(self.module.parameters()).device
-        recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
+        # `_replace_channels` also needs the ids just before `first`. It never gets the text's first id, as in training.
+        recent = torch.tensor([ids[max(0, first - 3) :]], device=device)
         hooks = [
             self.module.layers[str(layer)].register_forward_hook(partial(_replace_channels, kept, recent[:, 1:]))
             for layer, kept in self.kept.items()
@@ -328,7 +329,11 @@ def _pretrained(
 def _build(
     config: ModelConfig, saved: SavedModel | None, device: str, dtype: str, frozen: FrozenType | None
 ) -> StageModule:
-    """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
+    """Build the whole model from a checkpoint, and what that lacks from the pretrained model.
+
+    A full training has all weights in `saved`. With LoRA, the pretrained model is loaded, and only the adapters come
+    from `saved`. Without `saved`, the model is the pretrained one, or has its initial values.
+    """
     config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32")
     config = with_trained_parts(config, saved.seq_len if saved is not None else config.max_positions)
     if frozen and not config.published_4bit:

@@ -47,7 +47,13 @@ def modelfile(saved: SavedModel, folder: Path) -> dict[str, str]:
 
 
 def go_template(template: ChatTemplate, beginning: str = "") -> str:
-    """Return a template for conversations without tools, or an empty text if the model's leaves messages out."""
+    """Return a template for conversations without tools, or an empty text if the model's leaves messages out.
+
+    The variables are the texts that the model's template writes around the messages:
+
+        opening USER to_answer ASSISTANT to_question USER ending
+        before SYSTEM after USER ...                                 with a system message
+    """
     alone = _between(template, "user")
     turns = _between(template, "user", "assistant", "user")
     if not (alone and turns):

@@ -2,6 +2,11 @@
 
 Commands such as `tessera export` take such a *place* as their argument. `find_checkpoint` resolves it to a store, if
 necessary through the run's report, and then chooses a checkpoint in that store.
+
+    STORE                         its newest good checkpoint, or the best one
+    STORE/t0000-c0000000120       exactly this checkpoint
+    FOLDER with checkpoints/      that store
+    FOLDER with report.json       the store that the report names, and there the checkpoints of that run
 """
 
 from __future__ import annotations
@@ -106,6 +111,7 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
         named = str(report["config"]["checkpoint"]["url"])
     except ValueError, LookupError, TypeError, RecursionError:
         raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
+    # A run with keepers has its checkpoints on the members' disks, and this machine's store is found by the run's id.
     if report["config"]["checkpoint"].get("keepers") and (kept := store_named(run)) != run:
         return kept, run
     if not named:

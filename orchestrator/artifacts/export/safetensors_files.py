@@ -1,6 +1,8 @@
 """Reads and writes safetensors files a few rows at a time, as numpy arrays.
 
 The library takes all tensors of a file at once, and has bf16 only with torch, which is larger than a small stage.
+
+    | length of the header: 8 bytes | header: JSON, padded to a multiple of 8 | tensors, the widest dtype first |
 """
 
 from __future__ import annotations

@@ -126,7 +126,7 @@ def _older(place: str, commit: int | None, damaged: Collection[CheckpointId]) ->
         found = find_checkpoint(place, commit, damaged)
     except NoCheckpointError:
         return None
-    return None if found.manifest.id in damaged else found  # the user has chosen that one
+    return None if found.manifest.id in damaged else found  # the user has named this checkpoint
 
 
 def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
@@ -149,6 +149,7 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     tokenizer = load_tokenizer(found.store, data)
     is_chat = is_chat_model(found.store, model, data, tokenizer)
     tokenizer = tokenizer.of_model(model, is_chat=is_chat)
+    # The end ids that the base's configs name are valid only if the run has used the tokenizer of the base or adapter.
     has_own_tokens = base is not None and data.tokenizer in (base.pretrained, model.adapter or base.pretrained)
     return SavedModel(
         found.store,

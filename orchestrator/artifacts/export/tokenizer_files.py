@@ -51,10 +51,11 @@ def bos_id(saved: SavedModel) -> int | None:
 
 
 def tokenizer_files(saved: SavedModel, model_type: str, *, for_gguf: bool = False) -> dict[str, str]:
-    """Return name -> content. With `for_gguf`, the tokenizer adds no separator: llama.cpp follows `add_bos_token`.
+    """Return name -> content of the tokenizer's files. `model_type` is that of the config.json; empty without one.
 
-    Otherwise it adds one for a chat model, too. `apply_chat_template` adds nothing to what the template writes.
-    `model_type` is that of the config.json beside the files; empty without one.
+    The exported tokenizer puts the training's whole opening before a text. That is also right for a chat model, since
+    `apply_chat_template` adds nothing to what the template writes. With `for_gguf`, it adds only its *own* opening, the
+    BOS if it has one, and llama.cpp adds the separator because of `add_bos_token`.
     """
     tokenizer = saved.tokenizer
     files = tokenizer.files()

@@ -3,6 +3,10 @@
 Each is a `Weight`, whose values are read only while it is written. Without LoRA they come from the checkpoint. With
 LoRA, the frozen weights come from the *base*, the pretrained model, and the adapters are added to them. A `Stored` (a
 *place*) says under which name and in which form a parameter appears in transformers' files.
+
+A *generic* model is computed by the modules of transformers. Its files may have several of our parameters in one
+tensor, such as all experts of a layer, and *towers* that no stage has, such as an encoder of images. Towers are copied
+from the base. `original` always has the base's tensors by name, and is empty if they are neither needed nor at hand.
 """
 
 from __future__ import annotations
@@ -233,6 +237,7 @@ def as_stored(parameters: Sequence[Weight], place: Stored) -> Weight:
     def pieces() -> Iterator[Floats]:
         for weight in parameters:
             values = np.concatenate([*weight.pieces()])
+            # The checkpoint has this tensor as several terms, whose sum is its value.
             if place.terms > 1:
                 values = values.reshape(place.terms, -1).sum(0)
             yield values.T if place.transposed else values

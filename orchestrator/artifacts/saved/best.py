@@ -62,6 +62,7 @@ def why_not_comparable(manifest: Manifest, config: RunConfig) -> str:
     train = config.train
     changed = [name for name in VALIDATION_SETTINGS if saved.get("train", {}).get(name) != getattr(train, name)]
     has_old_rules = has_earlier_invitation(config)  # all sites must decide as the release that has invited them
+    # Other values of these settings do not matter if a validation still has the same samples.
     if changed and saved and train.objective == "next-token" and not has_old_rules:
         before = validation_of(saved["train"])
         if (before.validation_samples, before.validation_seed) == (train.validation_samples, train.validation_seed):

@@ -121,7 +121,7 @@ _WIRE = ("name", "forward", "backward", "block_size", "ratio", "dtype", "overrid
 """The settings of `codec` that say what arrives at the next stage."""
 _OTHER_VALIDATION = "the training goes on with its next sample, but validation losses are not comparable"
 _SETTINGS_OF_THEIR_OWN = ("pad_token_id", "vocab_size", BALANCE_SWITCH, *BALANCE_WEIGHTS)
-"""These values of a config.json act through a setting, whose change is told."""
+"""These values of a config.json act through a setting of the run, whose change is reported in their place."""
 OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 
@@ -129,6 +129,10 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     """Yield each setting that differs from the checkpoint's run, with what that means.
 
     Raises ConfigError for a setting that must be the same.
+
+    It has three phases. First come the refusals: the `_check_...` functions, and the settings of `EQUAL`, of which
+    `train.seq_len` may change with other data, or grow. Then it reports the changed settings, and the edits of code or
+    of a config.json that no setting shows. Last it reports changed data.
     """
     # `shareable` keeps only the last name of each path, so a folder that has moved is no change.
     before = shareable(saved_settings(manifest))
@@ -140,7 +144,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     for section, key in EQUAL:
         old = before.get(section, {}).get(key)
         new = now[section][key]
-        if key == "seq_len" and has_other_tokens(manifest, config):  # no sample of them was trained yet
+        if key == "seq_len" and has_other_tokens(manifest, config):  # other data allow any length
             continue
         if key == "seq_len" and config.train.row_lengths[-2:] == (old, new) and new > old:
             yield SettingChanged("train.seq_len", str(old), str(new), LONGER_ROWS)
@@ -166,7 +170,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     yield from _edited_schedule(manifest, before, config)
     if not has_same_training_samples(manifest, config):
         data = before.get("data", {})
-        if has_other_tokens(manifest, config):  # the validation is not to blame
+        if has_other_tokens(manifest, config):  # the training data have changed, so do not name the validation
             data = data | {"validation": now["data"]["validation"]}
         yield _changed_corpus(data, now["data"], next_sample(manifest, config))
     elif not is_same_corpus(manifest, config):
@@ -364,7 +368,7 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
 
 
 def _about_separator(before: dict[str, Any], now: dict[str, Any]) -> str:
-    if before["mask_documents"] != now["mask_documents"]:  # that change is told, and the id may only follow from it
+    if before["mask_documents"] != now["mask_documents"]:  # that is reported, and may have changed the id
         return ""
     masks = ", and its masks divide documents there, so losses are not comparable" if now["mask_documents"] else ""
     token = "this token" if now["separator_id"] >= 0 else "the tokenizer's end-of-text token"

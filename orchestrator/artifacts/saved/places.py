@@ -3,6 +3,10 @@
 People pass checkpoints on, so a manifest *hides* each path, and keeps only `.../` and its last name. A starting run
 therefore writes the full paths, its *places*, to a private *note* on this machine. `with_places` restores them from
 that note, or else searches the working directory and the folders around the store.
+
+    in the run's config    /data/mira/corpus.txt
+    in the manifest        .../corpus.txt
+    in the note            {"data.source": "/data/mira/corpus.txt"}, in places/HASH.json of the state directory
 """
 
 from __future__ import annotations

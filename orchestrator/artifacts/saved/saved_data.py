@@ -3,6 +3,15 @@
 A resume continues at the saved position only if it has the same training samples, and otherwise begins its data at
 sample 0. The comparison uses *fingerprints*, which hash the tokens, and how they are cut into samples and split for
 validation. A *row* is one training sequence, and the *holdout* is the fraction kept for validation.
+
+    what has changed                   is_same_corpus   has_same_training_samples   has_other_tokens
+    nothing, or the columns read       yes              yes                         no
+    only data.validation               no               yes, except for pairs       no
+    train.seq_len or data.holdout      no               no                          no
+    the text or the tokenizer          no               no                          yes
+
+Two kinds of old runs keep the rules of their release: a checkpoint of format 1, whose fingerprint has no parts to
+compare, and a run with an earlier invitation, all of whose sites must come to the same result.
 """
 
 from __future__ import annotations
@@ -77,7 +86,7 @@ def has_other_validation(manifest: Manifest, config: RunConfig) -> bool:
     is_cut_alike = length == config.train.row_lengths[0] and all(
         before[key] == now[key] for key in ("packing", "shuffle")
     )
-    if config.train.teaches:  # it has no weights, and holds out no share
+    if config.train.teaches:  # a lesson ignores the weights of a mix, and `data.holdout`
         return is_cut_alike and saved["train"]["similar_questions"] == config.train.similar_questions
     return (
         is_cut_alike
@@ -98,8 +107,8 @@ def _holdout(data: dict[str, Any], fingerprint: str, length: int) -> float:
 
     A member without the corpus may lack `data.validation`, but the fingerprint of a single source shows it.
     """
-    is_bare = data.get("source") == NO_CORPUS and not data["mix"]
-    has_validation = data["validation"] or (is_bare and not holds_out(fingerprint, length, data["holdout"]))
+    lacks_corpus = data.get("source") == NO_CORPUS and not data["mix"]
+    has_validation = data["validation"] or (lacks_corpus and not holds_out(fingerprint, length, data["holdout"]))
     return float(data["earlier_holdout"] if has_validation else data["holdout"])
 
 

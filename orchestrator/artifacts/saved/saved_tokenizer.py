@@ -3,6 +3,12 @@
 A run calls `save_tokenizer` when it claims its store. Small marker files, named by the fingerprint (hash) of the run's
 data, also record whether the model can chat. It can if it was trained on conversations. It cannot if its chat template
 is only *borrowed*: a base model was given the tokenizer of a chat model.
+
+    tokenizer.json, tokenizer_config.json        the tokenizer of the store's newest run
+    tokenizer.1.json, tokenizer_config.1.json    an earlier, different one, and so on with 2
+    tokenizer-HASH.model                         a new model's file of SentencePiece, for llama.cpp
+    conversations-FINGERPRINT.jinja              marker: the model can chat, and has learned this template
+    borrowed-template-FINGERPRINT.txt            marker: the template is only borrowed
 """
 
 from __future__ import annotations
@@ -36,6 +42,7 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     """
     if config.data.source == NO_CORPUS or (config.data.tokenizer == "bytes" and not config.data.fingerprint):
         return
+    # A live source has no rows yet, so only a resumed checkpoint can show that the model has seen conversations.
     if config.data.is_live:
         tokenizer = named_tokenizer(config.data)
         fingerprint = config.data.fingerprint
@@ -130,7 +137,7 @@ def _resumed_data(config: RunConfig) -> tuple[Store, DataConfig]:
     store = Store.open(config.checkpoint.resume)
     try:
         fingerprint = str(load_manifest(store, resumed).data_position.get("fingerprint"))
-    except CheckpointError:  # a long run has deleted it, after it has left its own note
+    except CheckpointError:  # a long run has deleted that checkpoint, but has written a marker of its own
         fingerprint = config.data.fingerprint
     return store, replace(config.data, fingerprint=fingerprint)
 

@@ -36,7 +36,10 @@ class RequestWritten(Exception):  # noqa: N818
 
 @dataclass
 class Consent:
-    """The consent to one export, in a copy of Tessera that cannot ask trustees."""
+    """The consent to one export, in a copy of Tessera that cannot ask trustees.
+
+    An export calls `commit`, to learn which checkpoint is meant, then `keys` for that checkpoint, and last `finish`.
+    """
 
     approvals: Sequence[Path]
     """Files that trustees have sent."""

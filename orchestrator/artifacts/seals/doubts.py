@@ -56,6 +56,7 @@ class Doubts:
         self._user = user
 
     def __call__(self, manifest: Manifest) -> DamagedError | None:
+        # A plain checkpoint is only in doubt if sealed runs use the same store, as their guests could have written it.
         if manifest.seal is None and mailbox.TRUST not in self._store.folders():
             return None
         return self._runs.doubt(manifest, self._user)

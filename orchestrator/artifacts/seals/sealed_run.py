@@ -56,8 +56,15 @@ _INVITATION_READERS: Hook[Callable[[RunConfig], list[str]]] = Hook("orchestrator
 def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
     """Return the config with the public keys of its trustees and its owner. Raises ValueError, OSError.
 
-    A run that names no trustees keeps those of the checkpoint that it resumes. One that names no threshold keeps a
-    chosen one, as far as it has trustees. If others can read its store, a run is sealed without being asked.
+    The trustees are the first of these that exist:
+
+    1. those that the config names,
+    2. those of the resumed checkpoint,
+    3. at a site with tickets, those of its invitation,
+    4. the owner alone, in a kind of run that is sealed without being asked, because others can read its store.
+
+    Otherwise the run is plain. If the config names no threshold, one that was chosen for the resumed checkpoint is
+    kept, up to the number of trustees.
     """
     settings = config.checkpoint
     terms = resumed.seal if resumed is not None else None

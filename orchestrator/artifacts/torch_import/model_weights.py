@@ -35,6 +35,10 @@ _SAVED_TENSORS: Hook[Callable[..., dict[str, Tensor]]] = Hook("sharding", "tenso
 def model_weights(saved: Tensors, model: Any, key: str | None = None) -> list[Weight]:
     """Return the weights as transformers would save them. Raises CheckpointError unless they are exactly the model's.
 
+    For example, `module._orig_mod.model.embed_tokens.weight` loses the wrapper `_orig_mod`, and shows that the model is
+    under the key `module`. The tensors may have the form that transformers has in memory (`in_memory`) or the one in
+    its files (`in_files`). They are checked against whichever shares more names with them.
+
     Args:
         saved: all tensors of a checkpoint.
         model: transformers' model, on the meta device.
