@@ -177,7 +177,7 @@ class Dispatcher:
         self._rules = {**all_rules(), **(rules or {})}
         self._reorder_buffer = ReorderBuffer()
         self._named: set[tuple[str, type[Message]]] = set()
-        """Peers that were reported because of a message of this class."""
+        """The (peer, message class) pairs for which the user has been told of a broken sender rule."""
         self._handlers: dict[type | str, Callable[..., object]] = {}
         for part in with_helpers(parts):
             for key, method in part.handlers.items():
@@ -190,7 +190,10 @@ class Dispatcher:
         self._everyone = context.everyone = AllParts(arranged)
 
     def handle(self, event: Event) -> None:
-        """Handle an event, and all messages that this participant sends to itself because of it."""
+        """Handle an event, and all messages that this participant sends to itself because of it.
+
+        In a large mesh, one message may be an envelope with the messages of other members. Those are handled in turn.
+        """
         context = self._context
         self._dispatch(event)
         while not context.failed and (unwrapped := context.mesh.next_unwrapped()) is not None:
@@ -199,17 +202,22 @@ class Dispatcher:
         self._settle()
 
     def _settle(self) -> None:
-        """Handle what follows at this participant from the last event or message."""
+        """Handle the messages that the last event has made ready, until none is left.
+
+        These are, in order: messages whose roster (a decision's list of members) has been fetched, messages whose
+        tensor has come over a direct link, early messages that may be admitted now, and this participant's own
+        messages.
+        """
         context = self._context
         released = self.thin_messages.rosters.released
         while released and not context.failed:
             self._receive(*released.pop(0), ())
         while context.paths.released and not context.failed:
             self._receive(*context.paths.released.pop(0))
-        rounds = 0
+        iterations = 0
         while (context.inbox or self._everyone.admits_more) and not context.failed:
-            rounds += 1
-            assert rounds < MAX_OWN_MESSAGES, f"{context.me.name} sends messages to itself without end"
+            iterations += 1
+            assert iterations < MAX_OWN_MESSAGES, f"{context.me.name} sends messages to itself without end"
             if self._everyone.admits_more:
                 self._everyone.admits_more = False
                 for kept in self._reorder_buffer.take():
@@ -232,6 +240,7 @@ class Dispatcher:
                 self._peer_lost(event)
             case events.Tick(stalled_s) if not self._context.finished:
                 self._tick(stalled_s)
+            # The report of a run is completed after its end, so this event is handled then, too.
             case events.DetailsWanted():
                 self._handlers[type(event)](event)
             case events.StopRequested(reason, failed):
@@ -244,6 +253,7 @@ class Dispatcher:
     # Peers and time
 
     def _peer_up(self, peer: str, name: str, ticket: str, *, presumed: bool) -> None:
+        """Record a reachable peer, and tell all parts. `presumed`: its link is made on demand, and has yet to form."""
         peers = self._context.peers
         if name:
             peers.names[peer] = name
@@ -291,7 +301,11 @@ class Dispatcher:
     # Messages
 
     def _receive(self, peer: str, message: Any, payload: Payload) -> None:
-        """Check a message, restore a thinned decision in it, and call its handler unless it has to wait."""
+        """Check a message, and call its handler unless the message has to wait.
+
+        In a large run, a message names the large parts of a decision only by hash; `ThinMessages` restores them. All
+        transfers share the messages for chunks, so the `TransferKind` of such a message selects its handler.
+        """
         if peer in self._context.peers.reachable:
             self._context.peers.heard_at[peer] = self._context.now
         if type(message) not in self._handlers:  # a run has only the parts that it uses
@@ -300,8 +314,8 @@ class Dispatcher:
         rule = self._rules[type(message)]
         if self._admits(peer, message, payload) and (rule is None or self._keeps(rule, peer, message)):
             handler = self._handlers[type(message)]
-            if (part := transfer_kind(message)) is not None:
-                handler = self._handlers.get(f"{type(message).__name__} of {part}", handler)
+            if (kind := transfer_kind(message)) is not None:
+                handler = self._handlers.get(f"{type(message).__name__} of {kind}", handler)
             if type(message) in CARRIERS and (message := self.thin_messages.whole(peer, message)) is None:
                 return
             if message.channel is Channel.CONTROL:
@@ -310,7 +324,12 @@ class Dispatcher:
                 handler(peer, message, payload)
 
     def _admits(self, peer: str, message: Message, payload: Payload) -> bool:
-        """Whether a message is handled now; else it is ignored, or kept. The message class declares which."""
+        """Whether a message is handled now. Otherwise it is ignored, or kept in the `ReorderBuffer`.
+
+        The message's base class (`consensus/schema.py`) decides. A `StepMessage` has to be about the present step, and
+        a `SlotMessage` about the present slot. The sender of an `AskingMessage` is sent any decision that it has
+        missed.
+        """
         context = self._context
         if not context.setup.trains and isinstance(message, StepMessage | Plan | StartAveraging):
             context.ignore("work in a run that does not train")
@@ -361,7 +380,10 @@ class Dispatcher:
         return False
 
     def _may_be_steered(self, message: StepMessage) -> bool:
-        """Whether a step's first work has overtaken a decision, which may have changed the settings of that step."""
+        """Whether a step's first activation has overtaken a decision, in a run whose owner can change its settings.
+
+        That decision may have changed the settings of this step, so the activation has to wait for it.
+        """
         context = self._context
         if not isinstance(message, Forward) or context.setup.steering is None:
             return False

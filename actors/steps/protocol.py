@@ -15,7 +15,8 @@ through them in this order:
    apply the average, and `CheckpointSaver` begins a checkpoint if one is due. The hook `slot_begun` leads back to 1.
 
 No common parameter changes before 5. So after any failure, the leader or its successor asks the members what they hold,
-and returns to 1. `extension.py` says how checks of work, open runs and large meshes attach to this.
+and returns to 1. `extension.py` says how checks of work, open runs and large meshes attach to this. With direct links,
+subclasses from `direct/` replace the parts that average and that fetch a state.
 """
 
 from __future__ import annotations
@@ -340,6 +341,7 @@ class StepProtocol:
         context = self._context
         context.now = now
         if type(event) is Received:
+            # A large mesh tracks which links carry messages.
             context.mesh.received(event.peer, event.message)
         if context.failed and is_about_details(event):  # the report of a stopped run is completed, too
             context.out = []
@@ -355,6 +357,7 @@ class StepProtocol:
             context.timeouts.clear()
         # A vote has to be on the disk before the message with it leaves.
         effects[:0] = self._acceptor_state_to_save()
+        # In a large run, replace the large parts of decisions by hashes, and put messages into envelopes.
         self._dispatcher.thin_messages.thin(effects)
         return context.mesh.wrap(effects)
 
@@ -400,7 +403,11 @@ def _begin(
     proofs: DecisionProofs,
     now: float,
 ) -> StepContext:
-    """Return the state that a process begins with: from disk, or view 0, or empty."""
+    """Return the context with which a process begins.
+
+    A restarted process continues from the decision in its saved `vote`. A founder of a new run begins with view 0, made
+    from `members`. A joiner has neither, and begins with `NO_DECISION`.
+    """
     founders = with_founding_committee(CommittedView.first(members), setup.consensus.liars)
     first = Decision(
         0,

@@ -5,6 +5,10 @@ message that breaks its rule changes nothing, and its sender is reported.
 
 No honest participant breaks a rule, whatever it has missed. What depends on the newest decision or on other messages is
 checked where it is used: votes by `PaxosInstance`, decisions by `DecisionCheck`, states and averages by their hashes.
+
+Most rules check that a sender has its place on a microbatch's route, or that its figures are within the bounds of
+`rounds/record_bounds.py`. In a round of local steps, microbatches are numbered through the round, and a message lists
+them as bitmaps or, if the round is long, as `PackedWork`. `RULES`, near the end, maps each message to its rule.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ def _report(context: StepContext, report: MemberReport) -> str:
 
 
 def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
+    """Whether `packed` has the microbatches of a single replica, in a round of this many steps."""
     setup = context.setup
     return len(packed.names) == 1 and packed.fits(min(steps, setup.averaging.interval), setup.num_microbatches, 1)
 
@@ -62,6 +67,7 @@ def _reports(context: StepContext, sender: str, message: Any) -> str:
 
 
 def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) -> str:
+    """Check that the figures in a `ReadyToCommit` are possible, since the leader copies them into the commit."""
     if not are_counts([message.tokens_per_s]):
         return f"it computes {message.tokens_per_s} tokens/s"
     if any(not 0 <= boundary < context.last_stage for boundary in message.traffic.boundary):
@@ -109,18 +115,19 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
 
 
 def _glitched(context: StepContext, sender: str, message: pipeline.Glitched) -> str:
-    spoilt = message.microbatch
-    if spoilt is None:
+    """Check that the report of a value that is not finite names a microbatch, and rows of it, that exist."""
+    microbatch = message.microbatch
+    if microbatch is None:
         return ""
-    rows = spoilt.origin.rows if spoilt.origin else ()
+    rows = microbatch.origin.rows if microbatch.origin else ()
     size = context.setup.train.microbatch_size
     if len(rows) > size or not all(0 <= row < size for row in rows):
         return "it names rows that no microbatch has"
-    if not 0 <= spoilt.step - context.step <= context.setup.averaging.interval:
+    if not 0 <= microbatch.step - context.step <= context.setup.averaging.interval:
         return "it names a step of another round"
-    if spoilt.purpose is Purpose.TRAIN and spoilt.index >= context.setup.num_microbatches:
-        return f"there is no microbatch {spoilt.index}"
-    return indices_error(context, [spoilt.index], spoilt.purpose)
+    if microbatch.purpose is Purpose.TRAIN and microbatch.index >= context.setup.num_microbatches:
+        return f"there is no microbatch {microbatch.index}"
+    return indices_error(context, [microbatch.index], microbatch.purpose)
 
 
 def _speed(context: StepContext, sender: str, message: leading.SpeedChanged) -> str:
@@ -156,7 +163,7 @@ def _served(context: StepContext, sender: str, message: durability.PartWritten |
 
 
 def _hop(context: StepContext, route: PlannedRoute, place: int) -> str:
-    """Return the participant at a place of a route: -1 is the origin."""
+    """Return the participant at a place of a route, where -1 is the origin; "" for a malformed route or place."""
     if not len(route.replicas) == len(route.credited) == context.setup.stages or not -1 <= place < len(route.replicas):
         return ""
     return route.origin if place < 0 else route.replicas[place]

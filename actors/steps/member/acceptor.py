@@ -4,6 +4,9 @@ A leader first sends `Prepare` (phase 1). A voter answers with a `Promise` to ig
 proposal that it has already accepted. The leader then sends `Accept` with its proposal (phase 2), which is decided once
 a quorum answers `Accepted`. `view.tolerated` is the number of voters that may lie. If it is above 0, a quorum must
 first *endorse* a proposal, and `ProposalCheck` also compares it with what this voter knows.
+
+In a large run only a *committee* of the members votes. The other members get `Prepare` too, but follow a new leader
+only if it shows a *mandate*: the signed promises of a quorum.
 """
 
 from __future__ import annotations
@@ -89,8 +92,10 @@ class PaxosAcceptor(Part):
         if isinstance(answer, Promise) and needs_mandate and paxos.is_voter:
             answer = replace(answer, signature=context.proofs.sign_promise(context.view, message.slot, message.ballot))
         if isinstance(answer, Promise) and answer.accepted is not None:
-            # The proposal is repeated, so no routes are needed, and both together may not fit into a message.
+            # The leader has to repeat the accepted proposal, so it needs no routes. The proposal and the routes
+            # together might not fit into a message.
             answer = replace(answer, report=replace(answer.report, last_plan=(0, 0, 0), routes=RouteTable()))
+        # Pass on the newest signed proposal seen here. Two different ones of the same ballot prove a lying leader.
         if isinstance(answer, Promise):
             answer = replace(answer, seen=newest(self._context))
         self._answer(peer, answer)

@@ -20,13 +20,16 @@ heartbeats. One that knows an old view waits as long for the changes of view tha
 
 
 class DecisionCheck:
-    """Checks decisions before they are taken.
+    """Checks decisions before they are taken. How it does so depends on what this participant already knows:
 
-    A participant that knows the view, or an earlier one and the changes since then, checks signatures. One that knows
-    none, or only one that is too old, believes what two others agree on: a single one could show it an invented run.
+    - A member, or one that was away, knows a view. It follows the signed changes of view from there.
+    - A guest that has just started knows no view, but its ticket names a decision (`setup.trusted_decision`), from
+      which it follows the signatures. If the others have forgotten that decision, it believes what most of them say.
+    - Any other newcomer, or a member whose view is too old, has nothing from which to follow signatures. It believes
+      what two peers agree on, since a single peer could show it an invented run.
 
-    A ticket names a decision from which its holder checks signatures. If the others have forgotten that decision, the
-    newcomer gives all of them time to answer, and believes what most of them say.
+    While no proof can be checked, answers collect in `_heard` and the timer "newcomer" runs. When that timer expires,
+    `DecisionLog` takes the decision that `most_say` returns. A contributor's answer never counts for an agreement.
 
     Args:
         context: shared state; its newest decision is trusted.
@@ -35,7 +38,8 @@ class DecisionCheck:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._heard: dict[str, Decided] = {}
-        """Who speaks through a peer (`peers.holder`) -> the newest decision it has sent, while none can be checked."""
+        """The newest decision that each peer has sent, while none can be checked. The key is `peers.holder(peer)`, so
+        all peers that have come with one ticket count once."""
         self._unproven: Decided | None = None
         """What others agree on, although they cannot show the changes of view that lead to it."""
 
@@ -55,10 +59,11 @@ class DecisionCheck:
             self.ask_for_page(peer)
         reached = proofs.follow(view, message.earlier or ())
         if proofs.proves(reached, message.proven):
-            if message.abridged:  # the pages have the records of the steps between, too
+            # The decision is proven. Still, wait for any decisions in between, which have the records of missed steps.
+            if message.abridged:  # the pages bring them
                 return False
             if self._leaves_out(message):
-                context.send(peer, DecisionRequest(context.decision.slot))  # the answer has those between them, too
+                context.send(peer, DecisionRequest(context.decision.slot))  # the answer brings them
                 return False
             self._heard.clear()
             self._unproven = None
@@ -68,6 +73,7 @@ class DecisionCheck:
         is_unproven = message.proof.view_number <= reached.number
         if is_unproven and context.absence.reports_unproven_decisions:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
+        # In a club, an honest member of another of the club's runs may have sent it, so the user is not told.
         elif is_unproven:
             context.ignore("a decision that no quorum of this run has signed")
         elif message.continues:  # what others agree on counts only for their newest decisions
@@ -76,9 +82,9 @@ class DecisionCheck:
             context.send(peer, DecisionRequest(context.decision.slot))
         elif context.absence.may_be_of_another_run(peer, message):
             return False
-        elif view.number == 0:  # only a guess from gossip, from which no proof may lead
+        elif view.number == 0:  # view 0 is only a guess from gossip, so the real views may not follow from it
             return self._agreed(peer, message)
-        elif self._agreed(peer, message):  # they may have joined lately, and an older member may still answer
+        elif self._agreed(peer, message):  # these peers may be new; an older member may still send a proof
             self._unproven = message
             self._wait_for_others()
         return False
@@ -107,6 +113,8 @@ class DecisionCheck:
         ):
             self._heard.clear()
             return True
+        # No signatures lead here from the ticket's decision, whose reference begins with "SLOT:". Ask for the pages
+        # from that slot on, and keep this answer in case nobody has them.
         slot = int(wanted.partition(":")[0])
         if message.abridged and shown[0].slot > slot:
             context.send(peer, DecisionRequest(slot - 1, view_number=-1))
@@ -125,7 +133,7 @@ class DecisionCheck:
             context.timeouts.after(context.now, ("newcomer",), ALONE_HEARTBEATS * context.setup.heartbeat_s, "")
 
     def _agreed(self, peer: str, message: Decided) -> bool:
-        """Whether another participant confirms a decision whose view is not known here."""
+        """Record a peer's decision that cannot be checked, and return whether a second peer has confirmed it."""
         context = self._context
         if not context.trust.vouches_for_decisions(peer):
             context.ignore("a decision that only a contributor vouches for")
@@ -138,7 +146,8 @@ class DecisionCheck:
             for name, answer in self._heard.items()
             if name != holder and answer.decision.slot <= message.decision.slot
         ]
-        # A driver's participants trust each other, and the newcomer to a lost stage may find only one of them.
+        # One peer's word suffices in two cases, unless voters may lie. The run has a single stage. Or a driver
+        # supervises the run: its participants trust each other, and a lost stage's newcomer may find only one of them.
         is_trusted = context.setup.is_supervised and not is_guest(context, peer)
         nothing_at_stake = (context.setup.stages == 1 or is_trusted) and not context.setup.consensus.liars
         if nothing_at_stake or any(self._confirms(other, message) for other in others):

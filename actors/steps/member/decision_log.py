@@ -3,6 +3,10 @@
 A decision leads to the next step, to an earlier commit, or to another *view*, which is the list of members. Its proof
 is the signatures of a quorum of the view that made it. So a participant that was away has to follow the changes of view
 in order. If they do not fit into one message, it asks for them in *pages*.
+
+In a run with more than `setup.few` members, only the voters get a commit's *details*, such as each member's work and
+speed. A decision's *roster* is its list of members with their stages. A participant that *has a store* can use the
+checkpoint store.
 """
 
 from __future__ import annotations
@@ -75,9 +79,10 @@ class DecisionLog(Part):
 
     @on_message(DecisionRequest)
     def requested(self, peer: str, message: DecisionRequest) -> None:
-        """Send a participant the decisions that are newer than its slot, and note whether it has a store.
+        """Send a peer the decisions that are newer than its slot, and note whether it has a store.
 
-        If it is ahead of this one, it is asked back: when this one asked, it may have had no link to it yet.
+        If the peer is ahead, ask it for decisions in turn: this participant's own request may have been sent before
+        their link existed.
         """
         stores = self._context.peers.stores
         if peer in self._context.peers.reachable:
@@ -91,7 +96,11 @@ class DecisionLog(Part):
 
     @on_message(Accepted)
     def accepted(self, peer: str, message: Accepted) -> None:
-        """Count a signed vote for this leader's proposal. With a quorum, hand the decision to the tie break."""
+        """Count a signed vote for this leader's proposal. With a quorum, hand the decision to the tie break.
+
+        `TieBreak` calls `_announce`, usually at once. If a driver supervises the run, it may first have to ask Ray's
+        head.
+        """
         context = self._context
         proposer = self._context.paxos.proposer
         proposal = proposer.proposal if proposer is not None and proposer.ballot == message.ballot else None
@@ -124,7 +133,11 @@ class DecisionLog(Part):
             self.take(message)
 
     def take(self, message: Decided) -> None:
-        """Continue from a decision that is proven, unless a newer one is known."""
+        """Continue from a decision that is proven, unless a newer one is known.
+
+        The order matters: Paxos and the settings move on first, then missed decisions are reported before this one, and
+        only then do the other parts hear of it.
+        """
         context = self._context
         known = self._context.decision
         view = self._context.view
@@ -141,12 +154,12 @@ class DecisionLog(Part):
         if decision.changes != known.changes:
             context.setup = context.setup.steered(decision.changes)
         gone, joined = decision.follow_view(known)
-        before = self._check.proven_before(view, message)
-        for missed in before:
+        missed_decisions = self._check.proven_before(view, message)
+        for missed in missed_decisions:
             if 0 <= known.slot < missed.decision.slot:
                 context.out.append(DecisionTaken(missed))
                 self._report(missed.decision)
-        context.proofs.learn(self._as_kept(message.proven), before)
+        context.proofs.learn(self._as_kept(message.proven), missed_decisions)
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
             self._committed(decision, decision.record)
@@ -193,8 +206,10 @@ class DecisionLog(Part):
         context.speeds.learn({by_name[name]: speed for name, speed in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()
         rates = {by_name[name]: profile.up_bytes_per_s for name, profile in profiles if name in by_name}
+        # A contributor without work has sent too little to measure its links.
         idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
         context.speeds.learn_uplinks(rates, idle)
+        # Only the flowing rounds of an open run measure downlinks.
         if record.flows:
             rates = {by_name[name]: profile.down_bytes_per_s for name, profile in profiles if name in by_name}
             context.speeds.learn_downlinks({peer: rate for peer, rate in rates.items() if peer not in idle})
@@ -209,6 +224,7 @@ class DecisionLog(Part):
             return
         if decision.details is not None and len(decision.members) > context.setup.few:
             context.kept_details.keep(decision.slot, decision.details)
+        # `decision.holders` are the members that took part in the commit's averages.
         is_own = own is not None and own.slot == decision.slot and context.me.peer_id in decision.holders
         if own is not None and is_own and not decision.has_details:
             record = with_own_part(record, context.me, own)

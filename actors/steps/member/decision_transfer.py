@@ -4,6 +4,9 @@ A decision has two large parts: its *roster* (the members and their assignments)
 *thin* decision, names them by their hashes, and may carry the change from the previous roster. `ThinMessages` thins
 outgoing decisions and makes incoming ones *whole* before any other part sees them, so no part acts on a decision whose
 roster it lacks. `RosterTransfer` fetches unknown rosters, and `DetailsTransfer` the details.
+
+For example, a member that knows the roster A of slot 7 gets the commit of slot 8 as a head with the hash of A. If slot
+9 admits a newcomer, its head has the hash of the new roster B, and the change from A to B.
 """
 
 from __future__ import annotations
@@ -62,16 +65,17 @@ class ThinMessages:
         if all(decision.travels_whole(few) for decision in decisions):
             return message
         heads = []
-        room = CHANGE_BYTES
+        bytes_left = CHANGE_BYTES
         base = self.rosters.before(decisions[0].slot)
         for decision in decisions:
             change = None
             if base is not None and base.digest != decision.roster.digest:
                 change = decision.roster.change_from(base)
             if change is not None:
-                room -= change.weight
-                if room < 0:
+                bytes_left -= change.weight
+                if bytes_left < 0:
                     change = None
+            # Voters need the details to check a proposal. Only the announcement in a large run leaves them out.
             details = not isinstance(message, Decided) or len(decision.members) <= few
             heads.append(decision if decision.travels_whole(few) else thinned(decision, change, details=details))
             base = decision.roster

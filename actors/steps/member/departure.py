@@ -1,7 +1,11 @@
 """Lets a participant leave the run in good order, and handles the `Abort` with which another member ends.
 
-A participant that wants to leave asks the voters to remove it from the view, and goes on working until they do. It ends
-once they have confirmed that decision. A preempted participant has no time for that; see `interruption.py`.
+    LeaveRequested ─> LeaveRequest (to the voters, each heartbeat) ─> a decision removes it from the view
+        ─> the voters confirm that they know that decision ─> Departed
+
+The participant goes on working until it is removed. A stage's last replica waits for a successor. If its node is about
+to go (`LeaveOverdue`), it asks for a checkpoint instead. A member that is preempted and expected back does not leave at
+all; see `interruption.py`.
 """
 
 from __future__ import annotations
@@ -49,22 +53,29 @@ class Departure(Part):
 
     @on_message(Abort)
     def aborted(self, peer: str, message: Abort) -> None:
-        """End the run here if more voters than may lie have ended it. Otherwise treat the sender as lost.
+        """Handle the `Abort` of a participant that has ended: end the run here too, or treat the sender as lost.
 
-        If the user of a ticket stops, or its machine fails, the run has only lost that participant. A member
-        without a vote counts only if a user stops it, since the owner's site may have no seat in the committee.
+        The run ends once more than `view.tolerated` members have aborted it. That is the bound on Byzantine faults, and
+        usually 0. `message.alone` means that only the sender has failed, and `message.stopped` that a user has stopped
+        it.
         """
         context = self._context
         view = self._context.view
         member = view.member(peer)
+        # In a club, the host (a participant without a ticket) may stop the run by itself, even without a vote.
         if context.setup.host_may_stop and message.stopped and not is_guest(context, peer):
             context.fail(message.reason, stopped=True, tell=False)
             return
         if member is None:
             context.ignore("the end of the run, from a participant without a vote")
             return
+        # Three kinds of `Abort` do not count. First, the run can go on without the failed member, usually because its
+        # stage has another replica.
         replaceable = message.alone and context.absence.outlasts_failure(view, member)
+        # Second, a guest may stop or lose its own machine, but that does not end the run.
         only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
+        # Third, a member outside the voting committee has failed. A stop by its user does count, since the owner's site
+        # may have no seat in the committee.
         has_no_say = view.is_outside_committee(peer) and view.number > 0 and not message.stopped
         if not (replaceable or only_itself or has_no_say):
             self._ended.add(peer)
@@ -89,16 +100,16 @@ class Departure(Part):
 
     @on_event(LeaveOverdue)
     def hurry(self, event: LeaveOverdue) -> None:
-        """Ask the others to save the run and to let this one go, although nobody else has its stage."""
+        """Ask the others to save the run and release this participant, whose node goes before a successor comes."""
         self._context.process.overdue = event
         if not self.go():
             self.request_leave()
 
     def go(self) -> bool:
-        """Leave if this participant wants to and is not needed; return whether it leaves.
+        """Leave if this participant wants to and is not needed; return whether it is leaving.
 
-        It waits until the remaining members have confirmed the decision that lets it leave. That decision may have been
-        made by the votes of those that leave; then no one else could repeat it, or agree on another one.
+        It first waits until the remaining voters have confirmed the decision that removes it. That decision may rest on
+        the votes of leaving members, in which case nobody else could repeat it, or agree on another one.
         """
         context = self._context
         if self._gone:

@@ -1,6 +1,8 @@
-"""Fetches the details of a commit, and provides them.
+"""Fetches the details of a commit from the voters, and provides them.
 
-In a large run only the voters get the details. Whoever keeps the report asks them.
+A commit's *details* are its figures for each member, such as work and speed. In a large run only the voters get them,
+and the other members only their digest. The participant that writes the run's report needs them, so it raises
+`DetailsWanted`. This part then sends `DetailsRequest` to one voter after the other, and ends with `DetailsFetched`.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ class _Wanted:
     lacking: set[str]
     """Voters that have said that they do not have them, or have sent others."""
     asked: int = 0
+    """The number of requests so far, which selects the next voter."""
     due: float = 0.0
+    """When the next voter is asked."""
 
 
 class DetailsTransfer(Part):

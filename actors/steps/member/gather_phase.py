@@ -2,6 +2,8 @@
 
 `Leader` begins with this phase unless it already knows what the members hold. It ends in the vote if a voter has
 already accepted a proposal for this slot, and otherwise in the work phase, which plans from the members' reports.
+
+A *candidate* is a member in this phase, which wants to lead and has no quorum yet.
 """
 
 from __future__ import annotations
@@ -39,9 +41,10 @@ class GatherPhase(Phase):
         return {peer for peer in silent if context.trust.is_heard(peer) and not self._is_silent_leader(peer)}
 
     def _is_silent_leader(self, peer: str) -> bool:
-        """Whether a peer is the slot's first leader and has long been silent, in a round that can do without anybody.
+        """Whether a peer is the slot's first leader, has long been silent, and need not be waited for.
 
-        Such a round does not wait again for the leader that it has just given up.
+        That applies only in a round that can do without any member's work (see `trust.waits_for_silent_leader`). Such a
+        round does not wait again for the leader that it has just replaced.
         """
         context = self._context
         if context.trust.waits_for_silent_leader or peer != context.view.ballot_owner(context.paxos.slot, 0).peer_id:
@@ -75,6 +78,7 @@ class GatherPhase(Phase):
             broadcast.answered.add(sender)
             self.report(sender, message.report)
         is_elected = self._promises >= context.view.quorum
+        # If only a committee votes, the other members report only once they are shown the quorum's promises.
         if is_elected and broadcast.elected is None and context.paxos.needs_mandate(context.paxos.promised):
             broadcast.announce_election()
             self._wait()

@@ -5,6 +5,18 @@ receives such a value drops only the microbatch, and the strike goes to the send
 excluded from the round. If a stage's trusted members, its *founders*, all keep failing, the cause is the samples (see
 `bad_samples.py`) or the weights, and the run skips the samples or ends. *Contributors* are the untrusted members of an
 open run.
+
+A glitch is an exception in a pass (`Glitched.error`), too, where tensors may come from a stranger; see
+`part_failures.py`. Every voter hears of each glitch, and goes through these cases:
+
+1. One machine is at fault. The leader plans its work again. A member that fails in several rounds is *suspended*, that
+   is, left out of some further rounds.
+2. One microbatch fails on two founders. The run skips its samples if the settings allow that, and otherwise ends.
+3. All founders of a stage keep failing, in a run with contributors. The founders first try again without the
+   contributors (`_tested_stage`), whose values may have caused an overflow.
+4. They keep failing by themselves. The run has diverged, and ends.
+
+A *witness* is the member that reports a strike: the culprit itself, or the neighbour that has received the value.
 """
 
 from __future__ import annotations
@@ -39,7 +51,7 @@ MAX_ACCUSED = 2
 
 
 def _lacks_work(change: DecisionChange, stage: int) -> bool:
-    """Whether a commit has nothing of a stage. A flowing round is committed even if all its replicas have glitched."""
+    """Whether a commit has no work of a stage. An open run may commit a round although all its replicas glitched."""
     record = change.decision.record
     if record is None or record.local_steps is None or change.decision.details is None:
         return False
@@ -48,9 +60,10 @@ def _lacks_work(change: DecisionChange, stage: int) -> bool:
 
 
 def _enter_glitch(context: StepContext, peer: str) -> None:
-    """Enter that a member's values were not finite, and tell its owner and the run's if that suspends it.
+    """Record a member's glitch in `context.faults`. If that suspends it, notify its own user and the leader's.
 
-    Unlike other faults, every voter enters these: they also suspend founders, whose entries no commit carries.
+    Unlike other faults, every voter records glitches itself: they also suspend founders, whose faults no commit
+    carries.
     """
     rounds = context.faults.enter(peer, Fault.NOT_FINITE, is_founder=context.trust.is_suspended_briefly(peer))
     if rounds and context.me.peer_id in (peer, context.leader.peer_id):
@@ -143,6 +156,7 @@ class Glitches(Part):
             return
         if self._tells_user(sender) and not message.error:
             context.notify(MemberGlitched(context.step, context.named(sender)))
+        # Nothing is known about a contributor's hardware, so only a founder's glitch can show that the run diverges.
         shows_divergence = context.trust.shows_divergence(sender)
         if shows_divergence:
             self._failures.setdefault(member.stage, Counter())[sender] += 1
@@ -161,8 +175,10 @@ class Glitches(Part):
         context = self._context
         if not context.trust.shows_divergence(member.peer_id):
             return False
+        # The samples of this round have already been found at fault.
         if context.faults.skip is not None:
             return True
+        # While contributors take part, their values may be the cause rather than the samples.
         has_contributors = bool(context.decision.contributors & context.view.peers) and self._tested_stage is None
         if microbatch is None or microbatch.origin is None or has_contributors:
             return False
@@ -217,9 +233,9 @@ class Glitches(Part):
             self._leader.work_dropped(message.peer, (message.purpose, message.index))
 
     def _route_spoilt(self, sender: str, accused: Voter, message: NotFiniteReceived) -> None:
-        """Handle an accusation that needs a second witness, because the accuser's own garbage may be the cause.
+        """Handle a contributor's accusation, which needs a second witness: its own wrong values may be the cause.
 
-        Until it is confirmed, it only costs the microbatch.
+        Until the accusation is confirmed, it only costs the microbatch.
         """
         context = self._context
         key = (message.purpose, message.index)
@@ -268,7 +284,7 @@ class Glitches(Part):
         return True
 
     def _draw_consequences(self, member: Voter) -> None:
-        """Leave a member out after its last strike. End the run if no founder can compute its stage."""
+        """Exclude a member after its last strike. If no founder can compute its stage, go on to case 3 or 4 above."""
         context = self._context
         if len(self._strikes[member.peer_id]) >= MAX_STRIKES:
             context.faults.excluded_from_round.add(member.peer_id)
@@ -299,7 +315,10 @@ class Glitches(Part):
             self._fail(member.stage, failing)
 
     def _failing_founders(self, member: Voter) -> list[str]:
-        """Return the founders of a member's stage that fail again and again; none while another could take over."""
+        """Return the founders of a member's stage that fail again and again; none while another could take over.
+
+        A founder that the plan cannot do without is returned alone after `MAX_TRIES` strikes, unless voters may lie.
+        """
         context = self._context
         if not context.trust.shows_divergence(member.peer_id):
             return []

@@ -5,6 +5,8 @@
 
 It gives up the step under way, and asks nobody. To the others it is a member that is slow and
 then gone. Those who cannot go on without it write a snapshot of the same commit, so no committed step is lost.
+
+Only members that are expected back have this part: invited sites, and the members of a club.
 """
 
 from __future__ import annotations
@@ -68,10 +70,12 @@ class Interruption(Part):
             return
         context.timeouts.after(context.now, ("interrupted",), LOOK_S, "")
         waited_s = context.now - self._asked_at
+        # First, give the step under way a moment to be committed, which would make a snapshot of now outdated.
         if not self._may_commit() or waited_s >= STEP_S:
             self._final_since = min(self._final_since, context.now)
         elif waited_s < DECISION_S:
             return
+        # Then ask for the snapshot. Its time limit runs only once the shards have finished the passes ahead of it.
         is_saved = self._snapshots.save_now()
         limit_s = STEP_S + max(SNAPSHOT_S, max(setup.stage_bytes, default=0) / SNAPSHOT_BYTES_PER_S)
         if self._queue.is_busy and waited_s < PASSES_S:
@@ -85,7 +89,7 @@ class Interruption(Part):
             context.out.append(Departed(f"{context.me.name} has gone away", returns=True))
 
     def _stays(self) -> bool:
-        """Do what else is due before the end, and return whether that needs more time."""
+        """Return whether the end has to wait for something else. A club overrides this; see `club/departures.py`."""
         return False
 
     def _may_commit(self) -> bool:

@@ -130,6 +130,7 @@ class Leader(Part):
         is_own_proposal = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
         work_continues = not change.ends_work
         reports_are_valid = is_own_proposal and self._slot.has_worked and not reports.resetting
+        # Keep the reports only after this leader's own change of view, if no member was discarding its gradients.
         self._carried = (
             self._slot if self.kinds.current.carries_reports and work_continues and reports_are_valid else None
         )
@@ -163,12 +164,12 @@ class Leader(Part):
             return
         prepare = context.paxos.start_prepare(ballot)
         self._schedule_heartbeat()
-        # Paxos phase 1 is skipped in two cases. Right after a commit, the decision says who has the parameters.
+        # Paxos phase 1 is skipped in two cases. First, after a commit: the decision says who has the parameters.
         if ballot == 0 and context.decision.details is not None and self._may_assume:
             self._slot.member_reports.assume()
             self._continue(LeaderPhase.WORK)
             return
-        # After its own change of view, this leader still knows what the members hold.
+        # Second, after its own change of view, this leader still knows what the members hold.
         if ballot == 0 and carried is not None:
             self._slot.member_reports.carry_over(carried.member_reports, joiner_reports)
             self._slot.planner.take_over(losses=carried.planner.round.losses)
@@ -385,7 +386,10 @@ class Leader(Part):
         self._context.timeouts.after(self._context.now, ("heartbeat",), self._context.setup.heartbeat_s, "")
 
     def _heartbeat(self) -> None:
-        """Repeat what is voted on, else name the last order; step down where another leader may do better."""
+        """Repeat an unanswered `Prepare` or `Accept`, or else send a heartbeat with the number of the last order.
+
+        If `LedSlot.should_step_down`, the heartbeat tells the members so, and this participant stops leading.
+        """
         context = self._context
         slot = self._slot
         self._schedule_heartbeat()

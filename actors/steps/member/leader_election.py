@@ -3,6 +3,10 @@
 The members own the ballots of a slot in turn, and a ballot's owner leads. Each voter watches the leader's heartbeats.
 If they stop, the owner of the next ballot starts Paxos phase 1, and the others wait for it. If voters may lie, a leader
 that keeps sending heartbeats but decides nothing is replaced, too.
+
+Two timers do this. "leader" expires when the leader, or the awaited successor, has been silent for too long. "slot"
+runs only if voters may lie (`view.tolerated`), and expires when the slot has not been decided in time. In a large run,
+members outside the voting committee never lead: when their leader is silent, they ask other members for decisions.
 """
 
 from __future__ import annotations
@@ -135,8 +139,10 @@ class LeaderElection(Part):
         """
         context = self._context
         paxos = self._context.paxos
+        # This member was leading, but has since promised a higher ballot to another one.
         if paxos.proposer is None and self._leader.phase is not LeaderPhase.IDLE:
             self._leader.stop()
+        # A member outside the committee only waits, and then calls `_ask_others`.
         if paxos.is_admitted and not paxos.is_voter and not context.finished:
             context.timeouts.after(context.now, ("leader",), LEADER_HEARTBEATS * context.setup.heartbeat_s, "")
         if not paxos.is_voter or context.finished or paxos.promised <= self._given_up:

@@ -30,10 +30,11 @@ from actors.steps.shared.shard_jobs import Job, Purpose
 from actors.steps.shared.step_state import StepContext
 
 FATAL_OCCURRENCE = 2
+"""The number of the exception that ends the run."""
 
 
 class PartFailures(Part):
-    """Tells the founders of each exception in a part, and counts those of all founders.
+    """Tells the founders of each exception in the user's code here, and counts those that any founder reports.
 
     Args:
         context: shared state; `context.saved.before_retry` is written here.
@@ -58,6 +59,7 @@ class PartFailures(Part):
         commit = context.step if context.held.commit < 0 else context.held.commit
         message = PartFailed(next(self._numbers), commit, place, event.failure, event.has_lost_state)
         context.notify(self._described(me, message))
+        # A contributor cannot end the run. Nor can an exception in a pass whose input may come from a stranger or liar.
         if not context.trust.has_say(me) or (event.job is not None and not trusts_tensors(context)):
             return
         for peer in founders_among(context, sorted(context.view.peers & context.peers.reachable | {me})):
@@ -106,7 +108,7 @@ class PartFailures(Part):
         return bool(setup.checkpoint_interval) and commit > setup.first_commit and not self._saver.is_settled(commit)
 
     def _is_believed(self, stage: int) -> bool:
-        """Whether more founders have reported than may lie, or all on which a stage depends anyway."""
+        """Whether the reports suffice: from more than `view.tolerated` founders, or from all founders of the stage."""
         context = self._context
         founders = founders_among(context, (replica.peer_id for replica in context.view.replicas(stage)))
         return len(self._reporters) > context.view.tolerated or self._reporters.issuperset(founders)

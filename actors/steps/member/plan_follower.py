@@ -1,4 +1,13 @@
-"""A member's side of a step: follows the leader's orders to compute and to average, and answers `ReadyToCommit`."""
+"""A member's side of a step: follows the leader's orders to compute and to average, and answers `ReadyToCommit`.
+
+One step, as this part sees it:
+
+    Plan ─> the stage computes ─> StartAveraging ─> GradientExported ─> GradientSlice ... ─> ReadyToCommit
+
+Whenever the member holds something else than an order assumes, it sends its `SelfReport` instead, and the leader plans
+again. Normally a new order ends the average under way. In a large mesh with local steps, an order names `attempts`:
+such an average is *resumable*, and goes on through later orders (`pipeline/stage_attempts.py`).
+"""
 
 from __future__ import annotations
 
@@ -88,7 +97,7 @@ class PlanFollower(Part):
     def decided(self, change: DecisionChange) -> None:
         """Bring the plan up to date with a decision.
 
-        Until the leader's first plan, those that prepared the commit work on the next step.
+        Until the leader's first plan, the members that averaged the commit (`holders`) are the next step's workers.
         """
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
@@ -116,12 +125,13 @@ class PlanFollower(Part):
             self.follow(peer, order)
             return
         context.ignore("an order from a participant that does not lead")
+        # A member without a vote may have missed an election, so it asks the new leader for the proof.
         if context.view.is_outside_committee(context.me.peer_id):
             if order.ballot > paxos.promised and paxos.is_admitted:  # the leader answers with its mandate
                 context.send(peer, ResendOrder(paxos.slot, paxos.promised))
         elif (
             context.view.tolerated and order.ballot < paxos.promised
-        ):  # the old leader will not take its successor's word
+        ):  # if voters may lie, a replaced leader does not believe its successor, so each voter tells it
             context.send(peer, BallotRejected(paxos.slot, paxos.promised))
 
     def follow(self, peer: str, order: Order) -> None:
@@ -181,7 +191,9 @@ class PlanFollower(Part):
             self._averaging.abandon()
         if plan.opens_round:
             self._worker.watch.round_opened(context.plan.last_order)
-        if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
+        # Take the leader's word on slow links and workers only if no voter may lie. Otherwise a lying leader could
+        # route all later microbatches past the other replicas of its stage.
+        if not context.view.tolerated:
             context.speeds.slow_links = plan.slow_links
             self._worker.slowed_to(plan.slow_workers.get(context.me.peer_id, 0.0))
         if context.me.peer_id in plan.reset:
@@ -221,9 +233,12 @@ class PlanFollower(Part):
             return
         if event.counted != set(order.work.get(self._context.me.peer_id, ())):
             self._averaging.stop()
-            if not self._is_current(order):  # an attempt has outlasted it, and more may have been counted since
+            # A resumable average has outlasted its order, and more may have been counted since.
+            if not self._is_current(order):
                 return
-            if event.counted != set(self._worker.counted):  # the shards do not hold what was counted here: count again
+            # The shards hold other microbatches than the worker has counted, so all of them are discarded. A replica
+            # that was ordered to have none can then export again at once.
+            if event.counted != set(self._worker.counted):
                 self._worker.reset()
                 if not order.work.get(self._context.me.peer_id):
                     self._averaging.begin(order, again=True)
@@ -278,7 +293,11 @@ class PlanFollower(Part):
     def send_prepared(
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
     ) -> None:
-        """Tell the leader that the average is here and can be applied."""
+        """Send `ReadyToCommit`: this replica holds the average `digest`, which is empty in the closing step.
+
+        The report also has the step's measurements and the replica's signed receipt for its work. If voters may lie,
+        the replica signs the average, too. A member that is about to be killed sends nothing; see `interruption.py`.
+        """
         context = self._context
         if context.process.is_interrupted:
             return
@@ -327,6 +346,7 @@ class PlanFollower(Part):
             loss_sums=context.trust.loss_sums(order, worker.counted),
             probed_by=self._averaging.probed_by,
         )
+        # The list of a long round's microbatches is packed, to keep the message small.
         if digest and context.packs_work((COUNTED * len(report.counted)).weight):
             packed = PackedWork.of({"": report.counted}, [[""]], order.length, context.setup.num_microbatches)
             report = replace(report, counted=(), packed=packed)

@@ -1,7 +1,11 @@
-"""A voter's check of a leader's proposal.
+"""A voter's check of a leader's proposal. `PaxosAcceptor` calls `error` before it votes.
 
-The proposal has to follow on the newest decision. If voters may lie, it also has to be true as far as this voter
-knows.
+A proposal is one of three kinds. A *rollback* extends `rollbacks`, a *commit* has a `record`, and any other is a
+*change of view*, which changes members or their stages. Each has to follow on the newest decision. If voters may lie
+(`view.tolerated`), it also has to be true as far as this voter knows: for example, a new member must have asked here.
+
+A commit's `holders` are the replicas that hold its averages. `assignments` has all stages that a participant has ever
+served, the present one last. A participant may only ever hold a limited *share* of the model.
 """
 
 from __future__ import annotations
@@ -172,6 +176,7 @@ class ProposalCheck:
         """Check that each new member has asked for its vote, and that nobody loses one without a reason."""
         context = self._context
         after = {member.peer_id: member for member in decision.members}
+        # The run's first decision confirms the founders, and adds the generation of each one's process.
         if context.view.number == 0:
             founders = {replace(member, generation=0) for member in decision.members}
             if context.view.committee and not founders.issubset(context.view.members):
@@ -238,6 +243,7 @@ class ProposalCheck:
         peer = member.peer_id
         if decision.is_barred(peer):
             return True
+        # This voter knows that it is here and stays, so it gives up its own seat only to move to another stage.
         if peer == context.me.peer_id and not context.process.leaving:
             return len(decision.assignments.get(peer, ())) > len(context.decision.assignments.get(peer, ()))
         return (

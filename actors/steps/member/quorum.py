@@ -3,6 +3,9 @@
 Without a quorum nothing can be decided, not even a smaller view. So the owner, or the driver, signs a `RemoveVoters`.
 Each voter follows it only if it can itself reach neither a quorum nor those voters. The remaining voters then form the
 quorum, and decide a view without the lost ones.
+
+A removal has one of two sources. The owner's is refused, with a message, while it is needless. That of a driver which
+supervises the run (`setup.is_supervised`) may arrive before this voter has noticed the loss, so it is kept and retried.
 """
 
 from __future__ import annotations
@@ -80,7 +83,10 @@ class Quorum(Part):
 
     @property
     def _needs_new_removal(self) -> bool:
-        """Whether a removal counts only for its own view: a driver's may rely on Ray's head, which guests never ask."""
+        """Whether a removal counts only for the view that it names: in a supervised run that has guests.
+
+        A driver's removal may rely on Ray's head to prevent a fork (`tie_break.py`), and guests never ask the head.
+        """
         return self._context.setup.is_supervised and has_guests(self._context)
 
     def _repeat_later(self) -> None:

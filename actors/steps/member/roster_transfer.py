@@ -44,7 +44,8 @@ class _Fetch:
 class RosterTransfer(Part):
     """Knows the rosters of this participant's decisions, and fetches others.
 
-    It has no timer: a participant that lacks a decision is told again, and then it looks at what is overdue.
+    It has no timer. Peers repeat a decision to a participant that lacks it, and each repeat calls `fetch`, which
+    retries the requests that are overdue.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -118,7 +119,7 @@ class RosterTransfer(Part):
         self._ask(key)
 
     def _helpers(self, sender: str) -> list[str]:
-        """Return whom to ask before the sender. That spares a leader whose message many cannot use."""
+        """Return one other member to ask first if the sender is the leader, whom many members may be asking at once."""
         context = self._context
         me = self._context.me.peer_id
         if sender != context.leader.peer_id:

@@ -3,10 +3,16 @@
     a user asks ─> Stopping (to all) ─> the leader commits nothing more: Halted
         ─> Stopping(save) (to all) ─> the checkpoint exists, fails or is late ─> Abort (to all)
 
-The step under way is given up, but a round of local steps ends with it and is committed first. Without a quorum nothing
-can be committed, so no leader is awaited. As with `Abort`, members follow when more voters say so than may lie, and
-*guests*, which have come with a ticket, have no say. With `setup.host_may_stop`, the request of the *host*, which is no
-guest, suffices, also while it waits for a vote.
+An *asker* is a participant that has been told to stop, by a user or because of an error. It drives the sequence above.
+The other members follow once there are more than `view.tolerated` askers, the bound on Byzantine faults, which is
+usually 0. Guests have no say. Normally the step under way is given up. These situations differ:
+
+- A round of local steps ends with the step under way, and is committed first.
+- Without a quorum nothing can be committed, so the asker orders the checkpoint without waiting for `Halted`.
+- In a club (`setup.host_may_stop`), the request of the *host*, a participant without a ticket, suffices, also while it
+  waits for a vote. A member that has missed the end of the stop goes on when the host is back.
+- If the store is on the nodes' disks (`checkpoint.is_on_nodes`), a lost node takes its part of the checkpoint along, so
+  the checkpoint is ordered again.
 """
 
 from __future__ import annotations
@@ -53,7 +59,7 @@ class RunStop(Part):
         self._askers: dict[str, float] = {}
         """Members that a user has asked -> when they last said so."""
         self._words: dict[str, tuple[Stopping, float]] = {}
-        """Members that a user has asked -> what they last said, and when."""
+        """Each asker's last `Stopping`, and when it came. Only the subclass in `large_mesh/member.py` reads it."""
         self._commit: int | None = None
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
@@ -61,7 +67,7 @@ class RunStop(Part):
         self._losses_told: dict[str, int] = {}
         """Leaders who have said that a stage is lost -> in which slot."""
         self._whole_at = 0.0
-        """When each stage last had a reachable replica with a store."""
+        """When all stages last had a reachable replica that can use the checkpoint store."""
 
     @on_event(SaveAndStop)
     def requested(self, event: SaveAndStop) -> None:
@@ -145,8 +151,9 @@ class RunStop(Part):
         self._commit = context.step
         if message.lost_stages:
             self._losses_told[peer] = message.slot
-        tellers = sum(slot == message.slot for slot in self._losses_told.values())
-        if message.lost_stages and (peer == context.me.peer_id or tellers > context.view.tolerated):  # fewer may lie
+        reporters = sum(slot == message.slot for slot in self._losses_told.values())
+        # Believe that a stage is lost if this participant leads, or if more leaders say so than may lie.
+        if message.lost_stages and (peer == context.me.peer_id or reporters > context.view.tolerated):
             self._end(f"no participant has these weights of stage {', '.join(map(str, message.lost_stages[:64]))}")
         else:
             self._order()
@@ -185,12 +192,15 @@ class RunStop(Part):
         # Both the time since the stop began and its limit are in units of the minimum timeout.
         timeouts = (context.now - self._since) / setup.min_timeout_s
         limit = self._saver.limit_s() / setup.min_timeout_s
-        if not self._is_asked:  # the others' Abort may be lost
+        # A follower normally ends with an asker's `Abort`. As that may be lost, it also ends when all askers are gone,
+        # or their time limit has passed.
+        if not self._is_asked:
             if self._askers.keys() <= context.peers.gone.keys() or timeouts > limit + 1:
                 context.fail(self._reason, stopped=not self._is_failure, tell=False)
             elif context.setup.host_may_stop and self._is_host_back():
                 self._go_on()
             return
+        # An asker ends without a checkpoint if a stage stays away, time is up, or the others do not follow.
         unreachable = self._unreachable_stages()
         if not unreachable:
             self._whole_at = context.now
@@ -202,6 +212,7 @@ class RunStop(Part):
             self._end("too few participants were asked to stop the run")
         else:
             self._announce()
+            # Order the checkpoint without the leader's `Halted` if that is overdue, or if there is no quorum.
             ends_round = context.plan.losses and context.now < context.times.round_ends_by
             if (timeouts > 1 and not ends_round) or not context.has_quorum:
                 self._order()

@@ -74,7 +74,8 @@ class SelfReport(Part):
         followed = context.plan.last_order[:2] == (context.paxos.slot, context.paxos.promised)
         unreachable = self.unreachable()
         self._missed = frozenset(unreachable)
-        may_restore = context.awaits_stages and not context.held.built  # its disk may have the commit
+        # Where the run waits for members to return, one whose shards are not built yet may have the commit on its disk.
+        may_restore = context.awaits_stages and not context.held.built
         report = MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
@@ -112,6 +113,7 @@ class SelfReport(Part):
         asking = context.timeouts.is_running(("join",))
         if asking and context.peers.presumed:
             return  # the timer asks in a mesh whose links form on demand
+        # Among many peers, a joiner asks only the new peer and the leader; see `FEW_PEERS`.
         if asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
             for to in sorted({peer, context.leader.peer_id} & context.peers.reachable - {context.me.peer_id}):
                 context.send(to, request)
@@ -125,7 +127,10 @@ class SelfReport(Part):
             self.send()
 
     def slot_begun(self) -> None:
-        """Tell a leader what it cannot know, or ask for a vote."""
+        """Report to the slot's leader what the last decision does not show, or as a joiner ask for a vote.
+
+        The leader cannot know whom this member fails to reach, or that its access to the corpus has changed.
+        """
         context = self._context
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
@@ -181,7 +186,11 @@ class SelfReport(Part):
                 context.send(peer, request)
 
     def _to_ask(self) -> list[str]:
-        """Return all that can be reached, or among many the voters and a few others, in turn."""
+        """Return the peers to which a joiner sends its request: in a small run, all that it can reach.
+
+        In a large run it asks the voters, a few replicas of its stage (other ones each time), and an open run's members
+        that keep the stage's state. While it sees no quorum, it also asks a few arbitrary peers.
+        """
         context = self._context
         view = self._context.view
         me = self._context.me
@@ -220,7 +229,8 @@ class SelfReport(Part):
     def needed(self) -> bool:
         """Whether this participant must not leave, voter or not, because it holds a stage that no other member serves.
 
-        If its node is about to go, it only has to save the parameters.
+        A club's member is never needed, since it brings its state back. If the node is about to go (`process.overdue`),
+        the participant is needed only until its parameters are saved.
         """
         context = self._context
         if not context.absence.keeps_last_replica:
@@ -240,6 +250,8 @@ class SelfReport(Part):
             return
         if message.final:
             self._denied_by.add(self._context.peers.holder(peer))
+        # A newcomer without a stage gives up at the first final denial. A participant that has a stage needs several,
+        # so that no single peer can drive it away. Peers that share a ticket count once (`peers.holder`).
         if message.final and self._context.me.stage < 0:
             self._context.fail(message.reason, alone=True, tell=False)
         elif not self._context.paxos.is_admitted and len(self._denied_by) > max(1, self._context.view.tolerated):

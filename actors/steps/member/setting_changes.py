@@ -69,6 +69,7 @@ class SettingChanges(Part):
         if decision.changes == change.before.changes or (steering := context.setup.steering) is None:
             return
         context.out.append(Steer(decision.changes))
+        # An ordered change has a signature. One without is the run's own skip of samples.
         for new_change in decision.changes[len(change.before.changes) :]:
             if new_change.is_not_finite:
                 context.notify(SamplesSkipped(new_change.sample, new_change.skipped))

@@ -23,8 +23,14 @@ class StageState(Part):
 
     When a commit is decided, it lets the shards apply the average that the decision names. If they lack the commit
     before it, or the average is not here, it discards their work, and `StateFetcher` catches up. It also replaces
-    shards that do not answer. Those that hold a commit which a rollback has given up load an earlier one in place on a
-    Ray cluster, and are replaced elsewhere.
+    shards that miss a deadline.
+
+    After a rollback, the shards may hold a commit that the run has given up. If a driver supervises the run
+    (`setup.is_supervised`), they stay and load the earlier commit in place. Otherwise they are replaced by new ones.
+
+    `held.commit` is what the shards hold, -1 for nothing, and `held.applying` the update that they are applying. Shards
+    are `held.initial` if they were built with the values of commit 0, which are the pretrained weights in a
+    fine-tuning.
 
     Args:
         context: shared state; `context.held` is written here.
@@ -80,6 +86,7 @@ class StageState(Part):
             note_hash(context, event.parameter_hash)
         has_missed_rollback = self._has_missed_rollback
         self._has_missed_rollback = False
+        # The run has returned to commit 0 while these shards were being built for a later commit.
         if context.setup.is_supervised and has_missed_rollback and context.step == 0 and not self._can_load_start():
             self._replace_shards("shards without the pretrained weights")
             return
@@ -126,11 +133,13 @@ class StageState(Part):
         context = self._context
         text = str(rest[-1])
         extended = f"the shards of {context.me.name} did not answer in the time that a CPU gets"
+        # A member that keeps an open run's stage on its CPU gets extra time.
         extra_s = context.custody.extra_compute_s(context.me.peer_id)
         # Extend the deadline only once: the timer's text shows whether that has happened.
         if timer != "fetch" and text != extended and extra_s:
             context.timeouts.after(context.now, (timer, *rest[:-1]), extra_s, extended)
             return
+        # "fetch" is the download of a checkpoint. Shards that still wait for one hold nothing that could be lost.
         if timer == "fetch" or not self._is_only_holder():
             context.timeouts.failed(timer)
             self._overdue_reason = text
@@ -141,7 +150,10 @@ class StageState(Part):
         context.timeouts.after(context.now, (timer, *rest[:-1]), context.setup.min_timeout_s, again)
 
     def _is_only_holder(self) -> bool:
-        """Whether no other replica holds what the step needs of this stage."""
+        """Whether these shards have the step's parameters, and no other reachable replica of the stage has them.
+
+        If this member is trusted, a copy at a contributor may not count; see `custody.is_trusted_source`.
+        """
         context = self._context
         own_commit = context.held.commit if context.held.applying is None else context.held.applying.commit
         others = set(context.plan.workers) | set(context.decision.holders)
@@ -276,10 +288,11 @@ class StageState(Part):
 
     @on_message(StateMismatch)
     def mismatch(self, peer: str, message: StateMismatch) -> None:
-        """Fetch the parameters again if a peer that holds other ones for the same commit is to be believed.
+        """Fetch the parameters again if a peer says that they differ from the stage's, and is to be believed.
 
-        If voters may lie, more of them than that have to say so, each as the leader of a slot: a single one could make
-        all replicas of a stage drop their parameters. A joiner asks the same of the replicas of its stage.
+        Normally one `StateMismatch` suffices. If voters may lie, a single liar could make all replicas of a stage drop
+        their parameters. So a member then needs the word of more than `view.tolerated` leaders, and a joiner that of as
+        many replicas of its stage, or of all.
         """
         context = self._context
         if context.paxos.is_admitted and peer == context.leader.peer_id:

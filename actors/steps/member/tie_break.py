@@ -10,6 +10,9 @@ whole view. So both sides can get a decision accepted for the same slot, and at 
 
 Hence nothing that was committed is lost while one member lives. A committee is never all members, so each of its
 decisions is stored. The idea is that of Vertical Paxos (Lamport, Malkhi and Zhou, 2009).
+
+This applies only to a run that a driver supervises (`setup.is_supervised`), and that has no guests. In any other run,
+each decision is announced as soon as a quorum has accepted it.
 """
 
 from __future__ import annotations
