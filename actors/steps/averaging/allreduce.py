@@ -19,6 +19,13 @@ overlap. A task writes only to its own chunk of the average, and leaves all othe
 
 Gradients come weighted by their share of the step's tokens, so the sum over replicas is the average of the step.
 `Shard._compute` weights them, and with local steps `StageEngine.export_round`.
+
+With the replicas A, B and C, a chunk that B owns travels like this. B is the *parent* of A and C, and adds three
+*terms*:
+
+    A ──SCATTER──> B <──SCATTER── C        B adds A + B + C        A <──GATHER── B ──GATHER──> C
+
+The caller calls `start` while the window has room (`may_begin`), and `receive` for each slice, until `complete`.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The replica that adds a chunk is its *owner*. Each of R replicas sends the chunk
 that it owns R - 1 times. A *listener* has no gradient (*part*) of its own, so it sends only the chunks that it owns.
 The leader turns measured uplinks into integer weights with `weights_for`, and each replica finds a chunk's owner from
 them with `owner_of`.
+
+For example, the weights (2, 1, 1) give the chunks 0, 1, 2, 3 to the replicas 0, 1, 2, 0, and so on in turn.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 A replica that is behind asks another one, its *lender*, for whatever follows the commit that it holds. The answer is a
 *loan*: the whole state or one averaged gradient, which the shards pull from the lender's memory. It asks again after
 each loan, until it has caught up. `lender.py` is the other side.
+
+    LoanRequest(-1) ─> Loan(state of commit 7) ─> LoadState ─> LoanRequest(7) ─> Loan(average 8) ─> BorrowAverage
+        ─> ApplyUpdate ─> LoanRequest(8) ...
+
+The *transport* is the encrypted links, over which the base class `StateFetcher` fetches in chunks. It is used if no
+direct link forms, if loans keep failing, or if the run has had guests. `_busy`, `_asking` and `_asked` belong to that
+class.
 """
 
 from __future__ import annotations

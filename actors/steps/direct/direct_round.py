@@ -10,6 +10,8 @@ the leader need not know it:
 
 A replica reports its average only when it has pulled all sums, and the leader needs that report of each replica. So an
 aborted transfer commits nothing. The own gradient is only read, and serves the next attempt.
+
+The *transport* is the encrypted links between participants. These votes have nothing to do with those of Paxos.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ gradient, straight from this participant's shards.
 The training does not wait for a borrower. If a lent tensor has to change before it has been pulled, the shards keep a
 copy in host memory, and making that takes time. So a state is lent early in a step, and a loan ends as soon as its
 borrower has asked for the next one.
+
+    LoanRequest ─> Lend (to the shards: keep this) ─> Lent (the state can be pulled) ─> Loan (to the borrower)
+
+`_tell_shards` derives from all borrowers what the shards have to keep: at most one state, and the averages after some
+commit. An average that they have kept is lent without waiting for `Lent`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 The shards of a participant listen at an *endpoint*. Neighbours send each other their endpoints in `LinkStatus`, and
 each side then lets its shards connect and test the link. A link is formed for each direction separately: a participant
 *reads* a peer if it can pull from it. Other parts ask `state` and `is_read_by` before they use a link.
+
+For A to read B:
+
+    B sends LinkStatus(its endpoint) ─> A's shards connect and test: OpenLink, LinkOpened ─> A sends LinkStatus(reads)
+        ─> B knows that it `is_read_by` A, and sends handles in place of tensors
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ excluded from the round. If a stage's trusted members, its *founders*, all keep 
 `bad_samples.py`) or the weights, and the run skips the samples or ends. *Contributors* are the untrusted members of an
 open run.
 
-A glitch is an exception in a pass (`Glitched.error`), too, where tensors may come from a stranger; see
+Where tensors may come from a stranger, an exception in a pass (`Glitched.error`) counts as a glitch, too; see
 `part_failures.py`. Every voter hears of each glitch, and goes through these cases:
 
 1. One machine is at fault. The leader plans its work again. A member that fails in several rounds is *suspended*, that

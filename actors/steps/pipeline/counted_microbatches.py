@@ -1,4 +1,10 @@
-"""Which participant has counted which microbatches in a step, as far as the leader knows. Reports override it."""
+"""Which participant has counted which microbatches in a step, as far as the leader knows.
+
+A replica has *counted* a microbatch once its gradient is in the replica's sum. The leader learns that from an origin
+(`completed`), or from the replica's own `report`, which overrides what was known. The planner then asks what is
+`missing`, who the `holders` of a microbatch are, and whom `to_reset` because two replicas of a stage have counted the
+same one.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ in its sum. A *worker* is a reachable member that holds the step's parameters an
 *founders* are the trusted members, and *contributors* the others. `MemberReports` says who can work,
 `counted_microbatches.py` which microbatches are missing or counted twice, and `stage_attempts.py` how far each average
 has got.
+
+A member is left out of a step in one of two ways. It is `excluded` for a fault, until the step ends or cannot do
+without it (`readmit`). Or it is `disconnected` for a broken link, which is judged anew from the newest reports. A
+*reset* tells a worker to discard its gradients, for example because another replica has counted the same microbatch.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ class MemberReports:
         return member.stage if member is not None else None
 
     def assume(self) -> None:
-        """Begin without reports, right after a commit: its holders have the parameters, and have counted nothing."""
+        """Begin without reports, right after a commit: those who averaged it have the parameters, and no work yet."""
         context = self._context
         decision = self._context.decision
         for peer in decision.holders:
@@ -90,7 +94,7 @@ class MemberReports:
         if report.commit == self._context.step:
             most = self._context.most_microbatches
             known = self.counted.counted.get(peer, {})
-            # For earlier microbatches, prefer the loss that is already known here.
+            # A long round's report lacks the single losses of its earlier steps, so prefer those that are known here.
             counted = {index: known.get(index, loss) for index, loss in report.earlier_counted.items()} | report.counted
             self.counted.report(peer, {index: loss for index, loss in counted.items() if index < most})
             self.attempts.heard(peer, report.averaged)
@@ -219,11 +223,13 @@ class MemberReports:
         founders = self._context.trust.preferred_workers(workers)
         stages = self.by_stage(workers)
         unreachable = self.reachability.judge(stages, self.unreachable, with_corpus, strict=strict)
+        # In an open run, a member whose report of a broken link nobody confirms is left out itself (it *gives way*).
         if self.reachability.giving_way:
             self.disconnected = set(self.reachability.giving_way)
             stages = self.by_stage(self.workers())
         self.disconnected |= disconnected(stages, unreachable, with_corpus, strict=strict, founders=founders)
-        # A contributor that reaches only idle holders would keep those of its own stage idle, too.
+        # In an open run, a contributor may reach no active worker of a neighbouring stage, only idle founders. It is
+        # left out, since as long as it counts as a worker, the founders of its own stage stay idle, too.
         while founders and (stranded := self._most_stranded(founders)):
             self.disconnected |= stranded
         for peer in sorted(self.disconnected):

@@ -16,7 +16,7 @@ NO_LIMIT: Final = 1 << 30
 MAX_RUNNING: Final = 2
 """Jobs that the shards have at a time: one runs and one waits, so that they never idle for a round trip."""
 HOLDER_IN_FLIGHT: Final = 4
-"""The microbatches for whose activations a holder has memory, if it has to compute."""
+"""The microbatches for whose activations an open run's holder, which keeps a stage on its CPU, has memory."""
 
 
 @dataclass(frozen=True)

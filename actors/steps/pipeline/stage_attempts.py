@@ -4,6 +4,9 @@ A large average takes longer than the time between two losses, so it must not be
 lost nobody goes on while the lost member's microbatches are repeated. That member's stage keeps the first chunks that
 all its other replicas have, and averages the rest. Each chunk then has each microbatch once: the kept ones from the
 lost member, the others from those who have repeated it.
+
+For example, A, B and C average 100 chunks, and C is lost when A has finished 60 of them and B 55. A and B repeat C's
+microbatches, keep chunks 0 to 54, and average the other 45 in a new attempt.
 """
 
 from __future__ import annotations

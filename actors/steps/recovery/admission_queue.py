@@ -102,6 +102,7 @@ class AdmissionQueue:
                 self._asked_at.setdefault(sender, self._context.now)
             case LeaveRequest():
                 self.leaving[sender] = message.generation
+                # Only in a supervised run is a member saved before its node goes, and never a guest.
                 if message.is_urgent and self._context.setup.is_supervised and not is_guest(self._context, sender):
                     self.urgent[sender] = message
             case StateAttestation() if not self._context.trust.counts_against(sender, message.peer):
@@ -112,11 +113,14 @@ class AdmissionQueue:
         return True
 
     def is_saved(self, peer: str) -> bool:
-        """Whether the state of the step under way outlasts an `urgent` member."""
+        """Whether an `urgent` member may go, because the state of the step under way is saved."""
         return is_step_saved(self._context) or self.urgent[peer].saved_commit == self._context.step
 
     def _is_void(self, peer: str) -> bool:
-        """Whether an admission server has issued a peer's ticket for an earlier start, even in a run now closed."""
+        """Whether an open run's admission server has issued a peer's ticket for an earlier start of the run.
+
+        That also holds if the run has since been resumed as a closed one.
+        """
         context = self._context
         machine = MachineName.parse(context.peers.names.get(peer, "")) if peer in context.peers.tickets else None
         return machine is not None and not context.trust.honours_admission(machine.timeline)

@@ -46,7 +46,7 @@ class CheckpointProgress:
     failures: int = 0
     """How many of the parts in `asked` the store has refused since they were last begun."""
     moments: bool = True
-    """Whether this stage's parts have the inner optimizer's moments. Holders keep none."""
+    """Whether this stage's parts have the inner optimizer's moments. A stage with `layout.holders` may have none."""
     advanced_at: float = 0.0
     """When the newest part of this stage was complete."""
 

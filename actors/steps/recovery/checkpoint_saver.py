@@ -18,6 +18,18 @@ A `save` is the `CheckpointProgress` of one checkpoint.
 
 This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due, `known_checkpoints.py` which
 ones exist, and `checkpoint_writers.py` who writes which part.
+
+Normally all members share one store, and a decision makes a checkpoint due. These situations differ:
+
+- The store is on the nodes' own disks (`checkpoint.is_on_nodes`), and `checkpoint.keepers` hold copies of it. A lost
+  writer then takes its part along, so the leader orders the checkpoint anew with `SaveOrdered`.
+- A club's members have a store each, and come back. The leader orders an awaited checkpoint until it exists.
+- If a driver supervises the run (`setup.is_supervised`), a checkpoint that has lost a writer is made up for at the next
+  commit, as it is on the nodes' disks.
+- If voters may lie (`view.tolerated`), no peer's word counts that a checkpoint exists, and the store is listed instead.
+
+A `save` is `_due` until the shards hold its commit. It then becomes `_now` if this participant writes a part, and
+`_watched` if not. When the next one begins, an unfinished `_now` moves to `_earlier`.
 """
 
 from __future__ import annotations
@@ -243,7 +255,8 @@ class CheckpointSaver(Part):
             context.notify(CheckpointNotWritten(context.step, why))
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
-            # The stages that holders keep are saved without the inner optimizer's moments.
+            # An open run's stage that trusted members keep (`layout.holders`) is saved without the inner optimizer's
+            # moments.
             is_held = context.custody.spares_disks and context.setup.layout.holders_of(context.me.stage)
             self._due.moments = not is_held
 
@@ -299,8 +312,10 @@ class CheckpointSaver(Part):
         context = self._context
         is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
         setup = context.setup
+        # Orders are expected in a club or on the nodes' disks, in a supervised run whose last replica of a stage has to
+        # leave, and before a step is tried again after an exception.
         is_expected = context.orders_checkpoints or setup.is_supervised or context.step in context.saved.before_retry
-        # A stop without a quorum has no leader.
+        # A stop without a quorum has no leader, so the member that stops the run may give the order.
         is_stoppers = peer in context.peers.stopping and message.slot == context.decision.slot
         is_leaders |= is_stoppers and setup.checkpoint.is_on_nodes and not context.view.tolerated
         if not (is_expected and is_leaders):
@@ -383,6 +398,8 @@ class CheckpointSaver(Part):
         save = self._now
         if save is None:
             return
+        # There are three reasons to wait: the manifest awaits copies or the last validation, the writers are merely
+        # slow, or in a large mesh other writers (the collectors) are to act.
         if self._is_being_copied or (save.written and self._awaits_validation(save)):
             self._await("stages")
             return
@@ -475,7 +492,7 @@ class CheckpointSaver(Part):
             context.out.append(effects.CommitCheckpoint(*save.place, _in_order(save.stages)))
 
     def _awaits_validation(self, save: CheckpointProgress) -> bool:
-        """Whether a manifest waits for the leader. The last one must say itself whether its checkpoint is the best."""
+        """Whether the run's last manifest waits for `Validated`, since it has to say whether its loss is the best."""
         context = self._context
         is_last = context.setup.train.tracks_best and save.place[1] == context.last_step
         return is_last and context.saved.validated[0] != context.step_id and not context.peers.stopping
@@ -536,6 +553,7 @@ class CheckpointSaver(Part):
             save.failures += 1
             others = self._writers.able(save, save.holders if save.stage in save.stages else save.writers)
             others_can_write = any(not self._writers.is_failing(save, peer) for peer in others)
+        # Report only the store's failure if the checkpoint exists or can still be written, and otherwise its loss.
         replaced = place <= context.saved.newest_checkpoint or (
             others_can_write and save is not None and place == save.place
         )

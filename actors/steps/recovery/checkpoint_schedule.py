@@ -94,12 +94,16 @@ class CheckpointSchedule:
         self._measure(length, has_validated=record.validation_loss is not None)
         if not context.setup.checkpoint_interval or commit <= context.setup.first_commit:
             return False
+        # A checkpoint that is not due begins only if it is owed. One that is due begins unless a writer is still busy
+        # with an earlier one; the run's last checkpoint begins even then.
         saving = self.earlier_save()
         if not self._is_due(commit, length, is_postponed=decision.postpones_checkpoint):
             return saving is None and self._owed == SaveOwed(context.timeline, commit)
         if saving is None or commit == context.last_step:
             self._owes_one = False
             return True
+        # The checkpoint is skipped. If its loss turns out to be the best, the leader still asks for it, so the user is
+        # told only at the next commit.
         if may_become_best(context, commit):
             self._skipped = SaveSkipped(commit, saving)
         elif not self._owes_one or is_due(context.setup.checkpoint_interval, commit - length + 1, length):
@@ -143,7 +147,11 @@ class CheckpointSchedule:
         return (word.timeline, word.commit) == (self._context.timeline, commit)
 
     def _is_due(self, commit: int, length: int, *, is_postponed: bool = False) -> bool:
-        """Whether a round of `length` steps that ends at `commit` calls for a checkpoint."""
+        """Whether a round of `length` steps that ends at `commit` calls for a checkpoint.
+
+        It does at the interval, unless postponed, at the run's end, if its loss may be the best, if it is to be
+        evaluated, after a change of settings, and to make up for a skipped one.
+        """
         context = self._context
         # A leader that knew of no store has let its round pass the commit that was due.
         if is_due(context.setup.checkpoint_interval, commit - length + 1, length) and not is_postponed:

@@ -4,8 +4,12 @@ These classes only keep the books, and their callers, such as `StateFetcher`, se
 that has offered the data, and it *owes* the *outstanding* chunks: those that it was asked for and has not delivered.
 
 Each chunk is requested once, from the provider with the fewest outstanding chunks. If a provider is lost, its
-outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In a run
-with holders, providers that are done are also asked for the last chunks of the others, as in BitTorrent's endgame.
+outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In an open run,
+whose providers may be on slow links, those that are done are also asked for the last chunks of the others, as in
+BitTorrent's endgame.
+
+`ChunkRequests` tracks the chunks of any transfer. `ChunkFetch` adds the offer of a state, `AverageFetch` and
+`RoundedFetch` also keep an average's values, and `Transfers` has all fetches of one participant.
 """
 
 from __future__ import annotations

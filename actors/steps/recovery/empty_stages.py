@@ -25,8 +25,11 @@ from sharding.train_config import LostStagePolicy
 
 
 class EmptyStages(Part):
-    """Notes when a stage loses its last member. The wait for its replicas then runs during a pause without a quorum,
-    too, and does not begin again with each newcomer's slot."""
+    """Records in `context.times` when each stage lost its last member, and when each member was lost.
+
+    The policies for lost stages measure their waits from these times. So a wait also runs during a pause without a
+    quorum, and does not begin again with each slot that admits a newcomer.
+    """
 
     def decided(self, change: DecisionChange) -> None:
         """Clear the times of loss after a commit or a rollback, since all stages are served again."""
@@ -70,7 +73,8 @@ def stages_to_restore(context: StepContext, member_reports: MemberReports) -> li
     """Return the stages that have lost all members, if a checkpoint will bring them back."""
     setup = context.setup
     empty = context.times.stage_lost_at
-    if replaces_stages(context):  # there, the rollback itself admits the newcomers
+    # Where a driver replaces lost participants, the rollback itself admits the newcomers; see `replaced_stages.py`.
+    if replaces_stages(context):
         return []
     if not empty or setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
         return []
@@ -90,6 +94,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     assigned = context.decision.assignments
     if not (lost and setup.layout.rebalance):
         return None
+    # The trusted participants that have been given a stage, and are not admitted yet.
     coming = [peer for peer in pending(context) if context.custody.is_trusted_source(peer)]
     stays = context.peers.reachable.difference(leaving)
     staying_by_stage = [
@@ -102,6 +107,7 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     awaits_stand_in = any(assigned[peer][-1] in lost for peer in moved)
     if awaits_stand_in or sum(map(len, staying_by_stage)) + len(coming) < setup.stages:
         return None
+    # The replicas that each stage will have, counting only those that can load a checkpoint from the store.
     sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
     sizes.update(stage for stage, peers in enumerate(staying_by_stage) for peer in peers if has_store(context, peer))
     for stage in sorted(lost, key=sizes.__getitem__):

@@ -5,6 +5,12 @@ which list the hashes of the chunks, and it requests the chunks from several of 
 again, which gives the same bits as applying them in time. Once it holds the parameters of the step, it can work, or get
 a vote. In an open run, *founders* are the trusted members, *holders* the founders that keep a stage's state, and
 *contributors* the untrusted members.
+
+    StateRequest ─> StateOffer (state of commit 7), StateOffer (average 8), ... ─> ChunkRequest ─> StateChunk
+        ─> the state is complete on the disk: LoadState ─> each complete average, in order: ApplyUpdate
+
+A replica that has missed only a few commits is offered just their averages. Holders, in the code `history_keepers`,
+keep several averages for that purpose. The `context.recovery` flags read here are set only in a run with holders.
 """
 
 from __future__ import annotations
@@ -117,7 +123,8 @@ class StateFetcher(Part):
         context = self._context
         providers = self._able()
         keepers = context.custody.history_keepers(providers)
-        # Only these keep more than the newest average. All others would export their whole state in vain.
+        # Only holders keep more than the newest average. So a replica that has missed several commits first asks them
+        # alone, since all others would export their whole state in vain.
         held = context.held.commit
         has_missed_several = 0 < held < context.step and held + context.setup.rounds.length(held) < context.step
         self._asked_only_keepers = bool(keepers) and has_missed_several and not self._asked
@@ -143,7 +150,11 @@ class StateFetcher(Part):
             context.send(peer, StateRequest(context.held.commit, self._oldest_useful()))
 
     def _oldest_useful(self) -> int:
-        """Return the commit whose state all should offer. Contributors can help only with the one that holders have."""
+        """Return the oldest commit whose state a provider may offer; -1 for any.
+
+        In a run with holders all have to offer the same state, since a contributor's offer counts only if a founder has
+        made it, too.
+        """
         if not self._context.recovery.fetches_newest_state:
             return -1
         state = self._transfers.state
@@ -231,6 +242,7 @@ class StateFetcher(Part):
         current = self._transfers.state
         if self._busy is not None or self._replays():
             return
+        # A newer state replaces the one being fetched, unless chunks of that have arrived and it still has providers.
         if current is None or (offer.commit > current.offer.commit and not (current.begun and current.providers)):
             others = [] if current is None else current.providers
             fetch = ChunkFetch(offer, chunking, self._context.now)
@@ -433,6 +445,8 @@ class StateFetcher(Part):
         average = fetch.values
         decided = context.decision
         del self._transfers.averages[offer.commit]
+        # Only the newest decision is at hand. If the average is of that commit, its hash and its update must be those
+        # decided. An earlier average is checked only against its own offer.
         expected_digest = (
             decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
         )
@@ -471,7 +485,10 @@ class StateFetcher(Part):
         return True
 
     def state_mismatch(self, peer: str, message: StateMismatch) -> bool:
-        """A replica holds other parameters than this one. Return whether this one has dropped its parameters."""
+        """Fetch the parameters again if a peer says that they are wrong. Return whether they were dropped.
+
+        A member believes only the leader, and a joiner any peer. A contributor is never believed about a founder.
+        """
         context = self._context
         is_about_held = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
         to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id

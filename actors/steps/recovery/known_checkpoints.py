@@ -53,6 +53,7 @@ class KnownCheckpoints:
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
             return False
+        # This participant has no store, so it can only take note that others have written the checkpoint.
         if not context.setup.checkpoint_interval:
             context.notify(CheckpointElsewhere(message.commit))
             if has_store(context, peer):
@@ -83,7 +84,9 @@ class KnownCheckpoints:
         context = self._context
         places = event.found
         if context.setup.checkpoint.is_sealed:
-            is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
+            # A store on the members' own disks is written only by members. Unless they may lie, all its manifests
+            # count. In any other store, a manifest counts only if a member has announced its hash.
+            is_own = context.setup.checkpoint.keepers and not context.view.tolerated
             claimed = set(event.manifests if is_own else self._claimed.values())
             for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
                 note_manifest(context, (timeline, commit), manifest)

@@ -4,6 +4,14 @@ A snapshot is written when the shards reach a commit at which one is due. After 
 these sources in order: a snapshot of the step's commit, the checkpoint that the step began from, the initial weights,
 and an earlier snapshot, to which later averages are applied. If there is none, `StateFetcher` asks the other replicas.
 On a cluster, snapshots may also have *copies* on other nodes.
+
+Two kinds of run differ from that:
+
+- If a driver supervises the run (`setup.is_supervised`), the shards outlast a rollback. A restore may then be overtaken
+  by the next one (`_abandoned`), and commit 0 has to be loaded like any other. `_schedule` times the snapshots if they
+  are copied.
+- In an open run, a *holder* is a trusted member that keeps a stage's state. It saves after each round, perhaps only the
+  round's average (`_round`), and only a holder restores an earlier snapshot.
 """
 
 from __future__ import annotations
@@ -55,7 +63,7 @@ def needs_copy(context: StepContext) -> bool:
 def loadable_snapshots(context: StepContext) -> tuple[int, ...]:
     """Return the commits of its stage that this participant has on its disk, or would fetch from another."""
     copied = context.saved.copies.commits_of(context.me.stage)
-    # A leader waits for a member that names the step under way, so that one has to be on its way.
+    # The leader waits for a member that lists the step under way. So list that only if its copy will be fetched.
     newest = context.step if copied and needs_copy(context) else context.step - 1
     return tuple(sorted({*context.rollback_candidates, *(commit for commit in copied if commit <= newest)}))
 
@@ -76,6 +84,7 @@ class LocalSnapshots(Part):
         self._loads_initial = False
         """Whether that restore needs no snapshot, but the initial weights."""
         self._dropped: set[tuple[int, int]] = set()
+        """The snapshots whose deletion was already requested."""
         self._schedule = SnapshotSchedule(context.now) if context.setup.copies_snapshots else None
         if self._schedule is not None:
             context.saved.costs.snapshots = self._schedule
@@ -149,6 +158,7 @@ class LocalSnapshots(Part):
         every = self._interval()
         commit = context.held.commit
         length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
+        # A snapshot is due at the interval, at the run's first commit, or if the newest decision adds one.
         is_first = commit == context.setup.first_commit
         is_added = commit == context.step and context.decision.adds_snapshot
         due = every > 0 and (is_due(every, commit, length) or is_first or is_added)

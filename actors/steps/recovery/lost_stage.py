@@ -52,6 +52,10 @@ class LostStageWatch:
     ) -> Decision | NoRollback:
         """Return the rollback to propose, or why there is none. Fails the run if the policy says so.
 
+        The leader calls it again after every change, and when the timer "lost" expires. It goes through three phases:
+        wait while a member may still hold the stage, wait a little longer for a replica to return, and choose a
+        rollback.
+
         Args:
             missing: stages that no reachable member serves.
             member_reports: what members hold.
@@ -59,6 +63,7 @@ class LostStageWatch:
         """
         context = self._context
         setup = self._context.setup
+        # "participant", or an open run's word for its trusted members.
         who = context.trust.custodian
         stages = ", ".join(map(str, missing))
         why = f"no {who} that can be reached has the newest weights of stage {stages}, those after step {context.step}"
@@ -88,11 +93,15 @@ class LostStageWatch:
             result = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
             takes_snapshots = setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK
             is_initial = isinstance(result, Decision) and not result.step and follows_cost(setup, CHECKPOINT_INTERVAL)
+            # Newer snapshots win over the checkpoint if the policy allows snapshots, if the run has holders, who write
+            # one after each round, or if the run would begin anew because it has put off its first checkpoint.
             if (context.recovery.relies_on_snapshots or takes_snapshots or is_initial) and isinstance(result, Decision):
                 # Founders that went off while they wrote their snapshots still have those of the round before.
                 by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
                 if isinstance(by_snapshots, Decision) and by_snapshots.step > result.step:
                     result = by_snapshots
+            # No checkpoint can be used. Snapshots will do if the policy allows them, or the run has had no checkpoint
+            # yet.
             if isinstance(result, NoRollback) and (takes_snapshots or (listed and not self._has_had_checkpoint())):
                 # Members that restart load their snapshots, so none of them would ever offer commit 0.
                 by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
@@ -132,7 +141,10 @@ class LostStageWatch:
         return self._context.setup.min_timeout_s
 
     def unusable_checkpoint(self, missing: Sequence[int], member_reports: MemberReports) -> StartFailure | None:
-        """Return why the run cannot begin with its checkpoint, None as long as a replica of each stage may use it."""
+        """Return why a resumed run cannot begin: all replicas of a missing stage have failed to load its checkpoint.
+
+        Return None while one of them may still succeed, and in any later step.
+        """
         context = self._context
         begins = context.step == context.setup.first_commit and context.setup.resumed_timeline >= 0
         place = f"{context.setup.resumed_timeline}/{context.setup.first_commit}"
@@ -151,7 +163,10 @@ class LostStageWatch:
 
 
 class ReplacedStages(LostStageWatch):
-    """The policy on a Ray cluster; see `replaced_stages.py`."""
+    """The policy on a Ray cluster, whose driver starts a newcomer for each lost participant.
+
+    The run returns only once each lost stage has a *taker*, a participant that can serve it. See `replaced_stages.py`.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

@@ -2,6 +2,9 @@
 
 Each replica that holds the commit writes one *part* of its stage, and reports the store's *receipt* for it to the
 others. If a writer is lost or late, the first other replica that is able to writes that part, too.
+
+Where a lost writer takes its part along (`context.orders_checkpoints`: in a club, or on the nodes' disks), the leader
+may order the same checkpoint again. A part that is written, or being written, is then reused.
 """
 
 from __future__ import annotations

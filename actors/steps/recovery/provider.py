@@ -4,6 +4,13 @@ A replica that is behind asks all others, and fetches chunks from several at onc
 averages as long as they may be requested. The shards first *export* the state: to a file, or *live*, which means that
 it is read from their memory until the next update. In an open run, *founders* are the trusted members, and a *holder*
 is a founder that keeps a stage's state.
+
+    StateRequest ─> ExportState ─> StateExported ─> StateOffer of the state, and of each later average
+    ChunkRequest ─> StateChunk
+
+A peer is in `_asked` until it gets its first offers. It is then in `_receivers`, and is offered each new average until
+it takes part in a commit. `_snapshot` is the exported state, which has nothing to do with the periodic snapshots on the
+disk.
 """
 
 from __future__ import annotations
@@ -83,8 +90,8 @@ class StateProvider(Part):
 
     A holder keeps the newest averages although nobody has asked, for members that are off at the moment.
 
-    In a run that `spares_disks`, states are provided from memory. If a transfer outlasts the round, one founder of the
-    stage writes the state to its disk, and provides the rest.
+    In a run with holders and local steps (`custody.spares_disks`), states are provided live. If a transfer outlasts the
+    round, one founder of the stage writes the state to its disk, and provides the rest.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -161,6 +168,8 @@ class StateProvider(Part):
             if peer not in context.peers.reachable:
                 continue  # the answer would be lost
             state_commit = self._snapshot.offer.commit if self._snapshot is not None else -1
+            # Offer only averages if they suffice, or else the exported state and the averages since. If that state is
+            # too old or missing, export a new one, and answer when it is ready.
             if self._leads_here(request.commit):
                 self._offer_averages(peer, request.commit)
             elif (is_full or state_commit >= max(request.oldest_useful, 0)) and self._leads_here(state_commit):
@@ -181,6 +190,7 @@ class StateProvider(Part):
         self._exporting = context.held.parameter_hash
         self._exports_live = is_live
         self._needs_file = False
+        # A holder's export to the disk also serves as its snapshot of that commit.
         is_snapshot = context.custody.spares_disks and self._keeps_averages and not is_live
         context.out.append(ExportState(commit, is_live, context.timeline_of(commit) if is_snapshot else None))
 
@@ -241,6 +251,7 @@ class StateProvider(Part):
         proof = self._exporting or ""
         self._exporting = None
         self._drop_outdated()
+        # An update has overtaken the live export. The next export goes to a file, except at a contributor.
         if self._exports_live and not self._is_in_memory(commit):
             self._needs_file = context.custody.exports_outdated_state
             self.serve()
@@ -279,7 +290,8 @@ class StateProvider(Part):
         self._last = last
         if last.codes and not isinstance(last.average, KeptGradient):  # the next part needs the vector's memory
             self._last = replace(last, average=without_values(last.average))
-        if isinstance(last.average, KeptGradient):  # those that have come since its round need the state after it
+        # This average never left the devices, so it cannot be offered. The receivers need the new state instead.
+        if isinstance(last.average, KeptGradient):
             self._asked |= dict.fromkeys(self._receivers, StateRequest(-1, last.commit))
             self._receivers.clear()
         if self._receivers or self._asked or self._keeps_averages:

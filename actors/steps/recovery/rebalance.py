@@ -3,6 +3,9 @@
 A pipeline is as fast as its slowest stage, so a move pays if it raises the minimum of the stages' tokens/s. In Petals
 (Borzunov et al. 2023) each server decides for itself, and they may thrash. Here the leader proposes one move at a time,
 and none before the last one is complete and measured.
+
+`due_move` finds a move for speed, and `successor` one that lets a stage's last member leave. Nobody moves while another
+participant is `pending`: given a stage, but not admitted yet. A *reserved* stage of an open run is only for founders.
 """
 
 from __future__ import annotations

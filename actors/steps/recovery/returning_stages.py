@@ -53,10 +53,11 @@ class ReturningStages(LostStageWatch):
         return 0.0 if are_back else super()._patience_s()
 
     def _is_best(self, rollback: Decision, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int]) -> bool:
-        """Whether no checkpoint is later than these snapshots."""
+        """Whether to propose this rollback to snapshots at once, because no usable checkpoint is later."""
         context = self._context
         if context.setup.train.on_stage_lost is not LostStagePolicy.ROLLBACK:
             return True
+        # The run has already returned to a checkpoint of this step. It gives that up only if it is damaged.
         if (source := context.decision.resumed_from) is not None and source[1] == context.step:
             failures = (
                 report.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for report in reports.reports.values()
@@ -70,8 +71,8 @@ class ReturningStages(LostStageWatch):
 
     def _awaited(self, stage: int) -> str:
         context = self._context
-        holders = [peer for peer, stages in context.decision.assignments.items() if stages[-1] == stage]
-        known = [peer for peer in holders if peer in context.peers.names or context.view.member(peer) is not None]
+        assigned = [peer for peer, stages in context.decision.assignments.items() if stages[-1] == stage]
+        known = [peer for peer in assigned if peer in context.peers.names or context.view.member(peer) is not None]
         return f"stage {stage} waits for {' or '.join(sorted(map(context.name, known))) or 'a machine'}"
 
 

@@ -6,6 +6,9 @@ return a `NoRollback` with the reason. Returns for other causes, such as in `sam
 `agreed_rollback` is for replicas with different parameters and no majority: they repeat the steps since they last
 agreed. The hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again,
 the optimizer state in that snapshot may be damaged already, so each further attempt goes back further.
+
+A *place* is a checkpoint's (timeline, commit). A lost stage's *takers* are the members and joiners that can serve it;
+the rollback admits those joiners. In an open run, only founders can be takers.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ def lost_stages(context: StepContext, member_reports: MemberReports, missing: Co
     """Return the missing stages whose parameters no member can hold any more.
 
     A member may hold them if it cannot be reached or has not reported yet, if it was excluded from this step, or if it
-    has the commit on its disk. In a run with holders, contributors do not count.
+    has the commit on its disk. Contributors do not count in an open run whose trusted members keep each stage.
     """
     return [
         stage
@@ -122,10 +125,11 @@ def checkpoint_rollback(
 ) -> Decision | NoRollback:
     """Return to the newest checkpoint that all participants can use.
 
-    listed: the store was listed after the loss. The list has all checkpoints but those after which the training had
-    diverged; participants know only that a checkpoint exists.
+    listed: the store was listed after the loss, so only that listing counts. It leaves out the checkpoints after which
+    the training had diverged, which participants cannot tell from the others.
     commit: only the checkpoint of this commit will do.
     """
+    # First find the newest checkpoint that is known and not damaged, and then check that each stage can load it.
     reports = {peer: member_reports.reports[peer] for peer in founders_among(context, member_reports.reports)}
     known = list(context.saved.listed_checkpoints)
     if not listed:
@@ -209,8 +213,9 @@ def _initial_rollback(
 ) -> Decision | NoRollback | None:
     """Return to commit 0 once new shards of each lost stage hold it; None for a run that cannot begin again.
 
-    After two intervals of checkpoints and of snapshots, having neither is a fault, for which the run does not give up
-    all its steps. In a full fine-tuning, other stages may have no participant that can read the pretrained weights.
+    Only a young run begins again. After two intervals of checkpoints and of snapshots, having neither is a fault, for
+    which the run does not give up all its steps. A fine-tuning of all weights never begins again, since other stages
+    may have no participant that can read the pretrained weights.
     """
     setup = context.setup
     interval = max(setup.checkpoint_interval, setup.train.local_snapshot_interval) if setup.checkpoint_interval else 0
@@ -338,5 +343,5 @@ def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCo
         for replica in context.view.replicas(stage)
         if replica.peer_id in reports
     ]
-    holders = Counter(commit for commits in kept for commit in commits)
-    return {commit for commit, count in holders.items() if count >= min(len(kept), context.view.tolerated + 1)}
+    replicas_with = Counter(commit for commits in kept for commit in commits)
+    return {commit for commit, count in replicas_with.items() if count >= min(len(kept), context.view.tolerated + 1)}

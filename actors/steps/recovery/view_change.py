@@ -4,6 +4,10 @@ The leader calls `next_view` when something may have changed. It starts a `_Draf
 remove dead members, admit joiners, give stages to newcomers, release members that leave, and move a replica. If the
 draft then differs from the view, it becomes the proposal. A participant that moves loses its seat, fetches the new
 stage, and is admitted again. A *share* is the limit on how much of the model a participant or its group may ever hold.
+
+Some changes apply only to certain runs. Where members are checked, `convict` removes one whose work is proven wrong,
+and the owner may *pardon* it. On a cluster, `release_saved` lets an *urgent* member go, whose node is about to be lost.
+After a stage has lost all members, `stand_in` moves a replica there. A *spare* follows a stage without working.
 """
 
 from __future__ import annotations
@@ -137,8 +141,8 @@ class _Draft:
     def admit(self, lost: Collection[int] = ()) -> None:
         """Add joiners that hold the step's parameters. A replica has to attest that, if their stage has any.
 
-        Those that will load a `lost` stage from the store need none: their votes may be all that the run has left when
-        the other lost stages are served.
+        A joiner that will load a `lost` stage from the store need not hold the parameters yet. Its vote may be all that
+        the run has left when the other lost stages are served.
         """
         context = self._context
         waiting = self._admission_queue
@@ -146,6 +150,8 @@ class _Draft:
         with_founder = served.difference(self._member_reports.missing_stages())
         long_waiting = waiting.long_waiting()
         for peer, join in waiting.joiners.items():
+            # The stages that have a replica to attest this joiner. A trusted joiner does not depend on a contributor's
+            # word.
             attesters = with_founder if context.trust.may_restore_stage(peer) else served
             attested = join.stage not in attesters or _attested(context, waiting, peer, join)
             is_name_taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
@@ -160,7 +166,13 @@ class _Draft:
                 self.spares = self.spares | {peer} if join.report.spare else self.spares - {peer}
 
     def assign(self, without_work: Collection[str] = ()) -> None:
-        """Give a stage to each participant that has none: the slowest one that fits, or one that needs its store."""
+        """Give a stage to each participant that has asked for one, if one fits its memory and its share.
+
+        `priority` ranks the stages, the lowest first. A stage without any participant comes first, if a driver replaces
+        lost ones. Next comes one that needs this newcomer's access to the store, then the slowest, and last the full
+        ones. A spare goes by the fewest spares instead of the speed. A newcomer may choose its stage, but a guest only
+        if the run allows that. A ticket brings in only one participant.
+        """
         context = self._context
         waiting = self._admission_queue
         strength = strengths(context, (*waiting.leaving, *without_work))
@@ -327,16 +339,18 @@ def next_view(
         if may_stand_in and (draft.view, draft.assignments) == (view.members, decision.assignments):
             draft.stand_in(lost)
         draft.release_saved()
-    if idle and not spent and not awaits_save(context, waiting, member_reports):  # all are writers of that checkpoint
+    # Nobody leaves or moves while a checkpoint for a leaving last replica is awaited, since all members write it.
+    if idle and not spent and not awaits_save(context, waiting, member_reports):
         draft.release()
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
-            # Moves count on decided shares.
+            # A move is checked against the decided shares, so it waits for a draft that leaves them unchanged.
             if waiting.leaving:
                 draft.succeed()
             else:
                 draft.move(without_work=without_work)
     elif idle and (draft.view, draft.assignments) == (view.members, decision.assignments):
         draft.move(spent=True)
+    # The draft is complete. A pardon or a change of settings also needs a decision, and waits for a round's end.
     after = draft.view
     denied = draft.denied
     spares = tuple(sorted(draft.spares))
@@ -351,6 +365,7 @@ def next_view(
     has_other_reason = evidence or pardon or needs_committee
     if is_same and changes == decision.changes and not has_other_reason:
         return ViewChange(None, denied=denied)
+    # A change of view repeats what the last commit says about its update, which replicas that are behind need.
     averages = decision.averages
     holders = decision.holders
     factor = decision.clip_factor

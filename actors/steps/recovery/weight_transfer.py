@@ -7,6 +7,8 @@ The weights do not depend on a commit, so the fetch may take any number of steps
 one is fetched. Whether it was right shows afterwards: the hash of a stage's parameters covers its frozen weights, and
 is compared before a joiner is admitted and before every commit. If it differs, the weights are in *doubt*: the replicas
 are asked again, and the weights are dropped if enough of them offer others.
+
+    WeightsMissing ─> WeightsRequest ─> WeightsOffer ─> ChunkRequest ─> StateChunk ─> StoreWeights ─> KeepWeights
 """
 
 from __future__ import annotations
@@ -317,7 +319,10 @@ class WeightFetcher(Part):
             self._ask()
 
     def _judge(self) -> None:
-        """Drop the weights if as many replicas offer others. With each further doubt, one fewer is enough."""
+        """Decide a doubt: drop the fetched weights if at least as many replicas offer other weights as offer these.
+
+        With each further doubt, one replica fewer is enough.
+        """
         offers = self._offers()
         agreeing = next((peers for offer, peers in offers.items() if offer.digest == self._kept), [])
         others = max((len(peers) for offer, peers in offers.items() if offer.digest != self._kept), default=0)

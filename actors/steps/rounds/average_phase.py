@@ -24,7 +24,7 @@ from sharding.train_config import LostStagePolicy
 
 
 class BaseAveragePhase(Phase):
-    """One averaging round. A round that cannot end is broken off, and planning begins again from what is held."""
+    """One try at averaging. If it cannot end, it is broken off, and planning begins again from what members hold."""
 
     name = LeaderPhase.AVERAGE
 
@@ -83,7 +83,7 @@ class BaseAveragePhase(Phase):
         return self._break_off(f"{self._context.names(lost)} cannot be reached")
 
     def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
-        """Break off if a member of the round has no part any more, or is excluded."""
+        """Break off if a member of the average has discarded all its work (`key` is None), or is excluded."""
         members = self._slot.averaging.members
         reports = self._slot.member_reports
         if key is None and peer in members:
@@ -116,7 +116,13 @@ class BaseAveragePhase(Phase):
         return self._conclude()
 
     def _conclude(self) -> LeaderPhase:
-        """Propose the commit if the reports agree; else average again."""
+        """Act on the `AveragingOutcome`, now that all members have reported.
+
+        Normally the reports agree, and the commit is proposed, or a rollback if its loss is a spike. *Dissenters*,
+        whose parameters differ from a majority of their stage, are excluded. A stage without such a majority is
+        *disputed*; see `_settle`. Any other mismatch leads to another try, without the `contradicting` members, or
+        fails the run.
+        """
         context = self._context
         averaging = self._slot.averaging
         context.timeouts.done(context.now, ("prepared",), 3)
@@ -138,6 +144,7 @@ class BaseAveragePhase(Phase):
             return self._exclude_dissenters(outcome.dissenters)
         if outcome.disputed:
             return self._settle(outcome)
+        # Nobody is proven wrong, so minor faults are excused for the rest of this round.
         if outcome.fault is None:
             context.faults.excuse_round()
         for peer, how in outcome.contradicting.items():
@@ -148,9 +155,10 @@ class BaseAveragePhase(Phase):
         return self._break_off(outcome.error)
 
     def _settle(self, outcome: AveragingOutcome) -> LeaderPhase:
-        """Replicas have different parameters, and no majority: go back to where they agreed, or else believe one.
+        """Handle replicas with different parameters and no majority: return to where they agreed, or else believe one.
 
-        If voters may lie, the others keep their parameters and the run does not stop: a liar would gain from both.
+        Without such a rollback, the replicas that are not believed fetch the parameters again, or the run ends if
+        `train.on_stage_lost=stop`. If voters may lie, neither happens, since a liar would gain from both.
         """
         context = self._context
         slot = self._slot

@@ -3,7 +3,8 @@
 The average phase calls `begin` for the order, `add` for each member's `ReadyToCommit`, and `outcome` once all have
 come. If the replicas of every stage report the same average, the outcome is the commit to propose. Otherwise the
 average is repeated, in the end without the members that contradict the others. In this file a *round* is one such try
-at averaging, of which a slot may need several.
+at averaging, of which a slot may need several. The subclass in `exact_averages.py` builds the order, and an open run
+has its own.
 """
 
 from __future__ import annotations
@@ -94,6 +95,7 @@ class RoundAverages(ABC):
         """Begin to average what `length` steps have done; return the order for the members."""
 
     def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
+        """Return how many chunks each replica should add, by its uplink; see `averaging/ownership.py`."""
         context = self._context
         rates = context.speeds.uplinks(group)
         weights = context.mesh.tree_weights(rates)
@@ -121,7 +123,10 @@ class RoundAverages(ABC):
         return sender in self.members and (message.slot, message.ballot, message.number) == wanted
 
     def advances(self, sender: str, number: tuple[int, int, int]) -> bool:
-        """Note that a member reports progress in the round of an order. Return whether more say so than may lie."""
+        """Note that a member reports progress in the average of order `number`. Return whether to extend the timeout.
+
+        That takes reports from more than `view.tolerated` members, none of them a contributor.
+        """
         order = self._order
         is_believed = sender in self.members and sender not in self._context.decision.contributors
         if order is not None and number == (order.slot, order.ballot, order.number) and is_believed:
@@ -168,6 +173,7 @@ class RoundAverages(ABC):
         order = self._order
         reports = self.reports
         assert order is not None
+        # First check that the reports agree. Only if they do, build the commit's record and the decision.
         if dissenting := dissenters(order, reports, context.decision.contributors):
             return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(dissenting)})
         wrong = disagreement(context, order, reports, closing=closing)
@@ -202,7 +208,7 @@ class RoundAverages(ABC):
         return AveragingOutcome(decision)
 
     def _enter_faults(self) -> None:
-        """Enter what shows only at the end of a round."""
+        """Record a fault for each member that has sat the round out over a broken link which only it has reported."""
         context = self._context
         for peer, other in self._member_reports.reachability.giving_way.items():
             context.trust.enter_fault(peer, Fault.UNCONFIRMED, f"it says that it cannot reach {context.name(other)}")
@@ -212,6 +218,7 @@ class RoundAverages(ABC):
         """Return the commit with what only this kind of round can tell."""
 
     def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], ReduceTree | None]:
+        """Return a group in the order of its places in the all-reduce, and the tree that a large stage needs."""
         return self._context.mesh.seated(group, weights)
 
     def _unsigned(self, order: StartAveraging) -> list[str]:

@@ -53,7 +53,10 @@ def step_clip_factor(context: StepContext, norm: float) -> float:
 
 
 def _load_signs(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> LoadSigns:
-    """Return how the step moves the balancing biases. One that calibrates or scores changes no parameter."""
+    """Return how the step moves the biases that balance the experts of a mixture-of-experts model.
+
+    A step that only calibrates a codec or scores samples (`codec_steps.prepares`) changes no parameter.
+    """
     sums = sum((report.named_sums for report in prepared.values()), NO_SUMS)
     moves = sums.loads and context.setup.model.moves_biases and not context.setup.codec_steps.prepares(context.step)
     return load_signs(sums) if moves else ()
@@ -74,6 +77,7 @@ def step_decision(
     pass_checksums = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
     next_commit = context.step if closing else context.step + order.length
     saved = context.saved
+    # The leader decides for all whether the next commit is saved, by what saves cost; see `save_costs.py`.
     is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
     is_snapshot_due = snapshot_is_due(context.setup, next_commit)
     takes_snapshot = saved.costs.snapshots.is_wanted(context.setup, context.now, next_commit)
@@ -117,7 +121,7 @@ def step_decision(
 
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
-    """Return the valid receipts, by number of the member that has signed."""
+    """Return the valid receipts, by the signer's place in the view. With one, a replica confirms its work."""
     receipts = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
     stages = {member.peer_id: member.stage for member in context.view.members}
     signers = set(receipts)
@@ -157,6 +161,7 @@ def disagreement(
         if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
             return f"the replicas of stage {stage} ({names}) have different norms"
         counts = Counter(index for report in reports for index in report.all_counted)
+        # Each microbatch must be counted once, except those that an open run has dropped at this stage (`gaps`).
         expected = dict.fromkeys(planned.difference(from_bitmap(order.gaps.get(stage, b""))), 1)
         if counts != expected:
             miscounted = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
@@ -166,10 +171,11 @@ def disagreement(
 
 
 def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[str, str]:
-    """Return replicas that contradict their order or the others of their stage -> how. Each stage keeps some.
+    """Return replica -> reason, for those that contradict their order or the rest of their stage.
 
-    Without a majority, one replica is believed: the leader itself, else another one in each slot, as no one can prove
-    that it is right.
+    The leader calls it after repeated mismatches, and excludes them; each stage keeps at least one replica. The
+    majority of a stage's founders is right. Without a majority no replica can prove that it is right, so one is
+    believed: the leader itself, or else another one in each slot.
     """
     reasons: dict[str, str] = {}
     for group in order.groups.values():
@@ -285,7 +291,7 @@ def round_record(
 
 
 def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> CommitRecord:
-    """Return the summary of a record with what one participant has reported for it."""
+    """Return a record with this member's own figures, for a member of a large run that gets only its summary."""
     name = me.name
     local = record.local_steps
     return replace(
@@ -300,7 +306,7 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
 
 
 def _site_witnesses(context: StepContext) -> set[str]:
-    """Return the founders whose profiles a record keeps first, since they show whether the lab's link is full."""
+    """Return the founders whose profiles a record keeps first, since they show whether a site's uplink is full."""
     if not context.trust.weighs_site_links:
         return set()
     return set(map(context.name, founders_among(context, context.view.peers)))

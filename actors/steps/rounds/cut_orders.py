@@ -4,6 +4,13 @@ A whole `Plan` or `StartAveraging` grows with the mesh, and would go to every me
 therefore sends a *cut* order, which has only what concerns its receiver. It grows only by a bit for each member that is
 left out. The leader calls `cut_plan` and `cut_averaging`. A member calls `routes_of`, `workers_of` and `with_group`,
 which accept whole orders too. A *row* is one microbatch's route, as in `RouteTable`.
+
+A cut plan has its rows as bytes, in which a member is its number in the view:
+
+    | microbatch: u32 | index into `PackedRows.plans`: u16 | origin: i16 | replica of each stage: i16 ... |
+
+A row of `repeats`, a lost member's microbatch on a new route, also has the *holder* of each stage: the replica that has
+counted the microbatch, or is to count it. Sets of members (`idle`, `absent`) travel as bitmaps.
 """
 
 from __future__ import annotations
@@ -23,7 +30,7 @@ Rows = dict[int, tuple[int, ...]]
 
 
 def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
-    """Return a function that cuts a plan for a member: to the microbatches that begin at it, pass it or it holds."""
+    """Return a function that cuts a plan for a member, to the rows that name that member."""
     whole = plan.routes
     stages = 1 + max(member.stage for member in view.members)
     places = dict[tuple[int, ...], int]()
@@ -61,7 +68,7 @@ def _row_format(replicas: int) -> str:
 
 
 def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[bytes]]:
-    """Return number of a member -> its rows. `places` gets the plans that they name."""
+    """Return a member's number -> the packed rows that name it. Add the plans of these rows to `places`."""
     by_member: dict[int, list[bytes]] = {}
     for index, row in rows.items():
         place = places.setdefault(row[:ORIGIN], len(places))
@@ -126,9 +133,10 @@ def cut_averaging(
 
 
 def _cut_flow(flow: FlowAverage, stage: int, *, is_founder: bool) -> FlowAverage:
-    """Cut the order of a flowing round for one stage, keeping the gaps of the stages that its receipts cover.
+    """Cut the order of an open run's flowing round for one stage.
 
-    A receipt covers the neighbouring stages, and that of the last stage covers all.
+    Such a round drops lost microbatches, its *gaps*. A replica needs the gaps of the stages that its signed receipt
+    covers: the neighbouring stages, or all stages if it serves the last one.
     """
     is_last = stage == max(flow.parts)
     gaps = {other: gap for other, gap in flow.gaps.items() if is_last or abs(other - stage) == 1}

@@ -42,6 +42,8 @@ class AveragingRounds(RoundAverages):
         paxos = context.paxos
         place = (paxos.slot, paxos.promised, number)
         attempts = None
+        # In a large mesh with local steps, each stage goes on with its attempt, or resumes it. In any other run, and
+        # after reports that did not match, all stages begin with the first chunk.
         if context.outlasts_losses and not self._wrong:
             chosen = member_reports.attempts.choose(
                 list(groups.values()),
@@ -60,9 +62,11 @@ class AveragingRounds(RoundAverages):
         self.reports = {}
         self._counted_at = context.now
         self._advancing = set()
+        # After a mismatch (`_wrong`), the average is *signed*: each sum has a signature, which shows who is wrong.
         self._order = StartAveraging(*place, context.step, groups, counted, self._wrong > 0, attempts=attempts)
         if unequal := {stage: stage_weights for stage, stage_weights in weights.items() if stage_weights}:
             self._order = replace(self._order, weights=unequal)
+        # A single step lists its microbatches. A round of local steps uses bitmaps, and a long one `PackedWork`.
         size = context.setup.num_microbatches
         if context.packs_work(len(workers) * (length * size // 8 + 1)):
             packed = PackedWork.of(counted, list(groups.values()), length, size)

@@ -3,6 +3,13 @@
 In an *exact* round, no microbatch is dropped: lost work is computed again. `WorkPhase` and `AveragePhase` are the two
 phases of `Leader` that do that. Each method handles one event and returns the next phase, so `return self.name` means
 that the phase goes on.
+
+Among a few trusted members, every report is believed and leads to a new plan at once. Two situations differ:
+
+- In a large mesh, the leader gathers changes for `rules.change_window` and plans once, and origins hold back their
+  reports for `rules.report_delay`.
+- A member that may lie, such as a contributor, could force new plans for ever, so `slot.disruptions` counts how often
+  it does. A contributor's complaint about another member counts only once `trust.hear` confirms it.
 """
 
 from __future__ import annotations
@@ -62,7 +69,7 @@ class WorkPhase(BaseWorkPhase):
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.
 
-        Where members return there is no time limit: they come back, and free their disks.
+        A club (`insists_on_checkpoints`) has no time limit, since its members come back, and free their disks.
         """
         context = self._context
         if context.absence.insists_on_checkpoints:
@@ -78,7 +85,10 @@ class WorkPhase(BaseWorkPhase):
         return False
 
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
-        """Plan again if the member holds something else than the leader knew."""
+        """Take a member's report, and plan again if the member holds something else than the leader knew.
+
+        Such a report counts as a disruption. One that changes nothing needs no plan, unless the slot is paused.
+        """
         slot = self._slot
         reports = slot.member_reports
         rules = self._context.mesh.rules
@@ -97,6 +107,7 @@ class WorkPhase(BaseWorkPhase):
         has_only_added = rules.report_delay > 0 and indices_before <= indices_after
         as_planned = has_only_added and slot.planner.follows_plan(sender, indices_after - (before or {}))
         is_same = before == after or (before and after and before.keys() == after.keys())  # a loss may be NaN
+        # An excluded contributor cannot force a plan.
         is_out = sender in reports.excluded and sender in self._context.decision.contributors
         if not is_out and (known != reports.known_of(sender) or not (is_same or as_planned)):
             slot.disruptions.count_report(sender)
@@ -107,6 +118,7 @@ class WorkPhase(BaseWorkPhase):
 
     def microbatch_returned(self, sender: str, message: MicrobatchDone) -> LeaderPhase:
         """Take a member's word that a microbatch is done. One that may lie is believed once for each planned route."""
+        # A contributor could change a validation loss that it passes on, so the last stage's own report is awaited.
         is_passed_on = message.purpose is Purpose.VALIDATE and message.route.replicas[-1:] != (sender,)
         if is_passed_on and sender in self._context.decision.contributors and self._context.trust.wants_own_losses:
             return self.name
@@ -118,13 +130,17 @@ class WorkPhase(BaseWorkPhase):
         if not self._slot.disruptions.believes_late(sender, message):
             return self.name
         key = (message.purpose, message.index)
+        # An unconfirmed complaint may be the sender's own fault, so only the link between the two is avoided.
         if context.plan.routes.get(key) == message.route and not context.trust.hear(sender, message.peer, Fault.SLOW):
             self._slot.planner.avoid_link(sender, message.peer, key)
             return self._after_exclusions()
         return self.microbatch_late(message)
 
     def values_refused(self, witness: str, peer: str, key: tuple[Purpose, int], *, is_confirmed: bool) -> LeaderPhase:
-        """Repeat the microbatch without the sender of the values, or on one contributor's word without that link."""
+        """Repeat a microbatch whose values from `peer` were not finite, as `witness` says.
+
+        If the accusation is confirmed, `peer` is excluded. Otherwise only the link between the two is avoided.
+        """
         slot = self._slot
         if not is_confirmed:
             slot.planner.avoid_link(witness, peer, key)
@@ -208,7 +224,10 @@ class AveragePhase(BaseAveragePhase):
         return self.name
 
     def averaging_stalled(self, sender: str, message: AveragingStalled) -> LeaderPhase:
-        """Average again, the second time without the member whose part is missing."""
+        """Handle a replica's complaint that slices are missing: average again, the second time without their sender.
+
+        A contributor's complaint that nobody confirms first waits for a second witness, until the timer "deadline".
+        """
         context = self._context
         averaging = self._slot.averaging
         if not averaging.is_current(sender, message):

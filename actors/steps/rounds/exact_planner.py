@@ -6,6 +6,12 @@ passes through its *holders*, the replicas that have or may have counted it: a r
 whereas two that both count it cost one of them all its work.
 
 A worker that joins within a step gets a share of the microbatches that still wait at their origins.
+
+A microbatch whose result is overdue gets a new route, and the worker that has held it up counts as *late*: later routes
+avoid it. A *straggler* is a worker or link that is found slow before any timeout (`pipeline/stragglers.py`). A *reset*
+tells a worker to discard its gradients. After more than `MAX_RESETS` of them, stragglers and slow links are no longer
+avoided, so that repeated microbatches reach their holders. `local_steps/planner.py` extends this class to rounds of
+several steps.
 """
 
 from __future__ import annotations
@@ -98,6 +104,7 @@ class Planner(RoundPlanner):
         """Return the microbatches that at least one stage has not completed, of one of the steps that have begun."""
         place = self.round.place
         train = [] if self.closing else self.round.unfinished()
+        # The last plan is void if `unfinished` has moved the round on to another of its steps.
         self.planned &= place in (-1, self.round.place)
         return RemainingWork(train, self._unvalidated())
 
@@ -140,6 +147,7 @@ class Planner(RoundPlanner):
         self.round.completed()
         if message.purpose is Purpose.VALIDATE:
             self._take_validation(message)
+        # A result does not count while a replica of its route has yet to confirm a reset.
         elif member_reports.resetting.keys().isdisjoint(route.counting):
             member_reports.counted.completed(message.index, message.loss, route.counting)
             if member_reports.counted.missing([message.index]):
@@ -161,15 +169,15 @@ class Planner(RoundPlanner):
         if loss is not None:
             self._validated[message.index] = loss
             self._report_check()
+        # In a run with contributors, a validation loss may count only once a second route has confirmed it.
         is_checked = bool(self._context.decision.contributors)
         if is_checked and self._unvalidated() and all(purpose is Purpose.TRAIN for purpose, _ in self._open):
             self.planned = False
 
     def _share_without(self, segment: Segment) -> float:
-        """Return the share of a stage's speed that remains if a worker or a link is avoided.
+        """Return the share of a stage's speed that remains if a worker or a link is avoided; 0 if it cannot be.
 
-        Without a link all of it remains, but only if both ends have other replicas. Otherwise the link stands for the
-        worker that has them.
+        Avoiding a link costs no speed, but is possible only if both of its ends have other replicas that are not late.
         """
         reports = self._member_reports
         speeds = self._context.speeds
@@ -201,6 +209,7 @@ class Planner(RoundPlanner):
                 avoided = context.speeds.avoided_links(context.step)
                 context.speeds.slow_links = (*avoided, SlowLink((sender, receiver), context.step))
             case (worker,):
+                # Its speed is at most what it would be if its next microbatch returned right now.
                 highest = (straggler.returned + 1) * context.setup.tokens_per_microbatch / seconds
                 self._slow_workers[worker] = STRAGGLER_SPEED * highest
                 context.trust.enter_fault(worker, Fault.SLOW if straggler.returned else Fault.HOLDS_UP)
@@ -233,10 +242,10 @@ class Planner(RoundPlanner):
         self.planned = False
 
     def dropped(self, peer: str, key: Key | None, number: int) -> None:
-        """Let order `number` repeat a microbatch that a worker has spoilt, or with None all its work.
+        """Plan again the microbatch `key`, for which a worker's values were not finite, or with None all its work.
 
-        The worker then discards once more. Otherwise, microbatches that are still on their way back would be credited
-        to it, and those on their way to it might be counted twice.
+        In the second case, order `number` tells the worker to discard its gradients once more. Otherwise, microbatches
+        that are still on their way back would be credited to it, and those on their way to it might be counted twice.
         """
         reports = self._member_reports
         if key is not None:
@@ -366,7 +375,8 @@ class Planner(RoundPlanner):
     def _shares_with_newcomers(self, workers: list[str]) -> bool:
         """Whether a worker has come since the last plan, and gets a share of the step under way.
 
-        That needs a cluster's fast network, on which the leader knows how far each origin is.
+        The leader has to know how far each origin is. So this applies only in a run that a driver supervises on one
+        cluster, in which origins report at once and nobody was reset.
         """
         context = self._context
         is_up_to_date = context.setup.is_supervised and not context.mesh.rules.report_delay

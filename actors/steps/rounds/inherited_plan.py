@@ -31,13 +31,15 @@ def merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> se
     if not context.cuts_orders:
         context.adopt_plan(newest.last_plan, newest.routes)
         return set()
-    # With cut orders, each member has only its own rows. A row begins with its plan's number, so the largest is the
-    # newest.
+    # With cut orders (`cut_orders.py`), each member has only its own rows, which are merged here. A row is one
+    # microbatch's route. It begins with its plan's number, so the largest row is the newest.
     rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
     for report in earlier.values():
         for purpose, merged in rows.items():
             theirs = _rows(report, purpose)
             merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
+    # With local steps, members may report rows of earlier steps. Keep those of the newest plan's step, to which the
+    # microbatch `first` belongs, and the repeats of a lost member's microbatches.
     size = context.setup.num_microbatches
     stages = context.setup.stages
     first = next(
@@ -51,6 +53,7 @@ def merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> se
     number = max(newest.last_plan, context.plan.last_plan)
     context.plan.last_plan = (0, 0, 0)  # `adopt_plan` takes only a plan that is newer
     context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
+    # A microbatch is given up if a member of its route has followed that plan or a later one, and lacks its row.
     return {
         (purpose, index)
         for (purpose, index), route in context.plan.routes.items()

@@ -4,6 +4,10 @@
 the reason for a pause. It also excludes members from the step, and decides when the leader should step down.
 `LeaderBroadcast` sends the *orders* (`Prepare`, `Plan`, `StartAveraging`, `Accept`), and repeats the last one for
 members that have missed it. A *cut* order has only its receiver's part; see `cut_orders.py`.
+
+In a large run only a *committee* votes. `Accept` then goes only to the committee. So does `Prepare`, until a quorum has
+promised; it is then sent to all members with these promises, the *mandate*. If voters may lie (`view.tolerated`), the
+leader signs its proposal, and a quorum has to *endorse* it before anybody accepts it.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class LeaderBroadcast:
         self._spread_at = -math.inf
         """When an order or a heartbeat last went to all."""
         self.averages: dict[str, SignedSum] = {}
-        """If voters may lie: what the holders of the proposed commit have signed."""
+        """If voters may lie: replica -> its signature of the average that the proposed commit names."""
         self.elected: Prepare | None = None
         """The `Prepare` with the promises of a committee's quorum, once they are here."""
         self.answered: set[str] = set()
@@ -138,6 +142,8 @@ class LeaderBroadcast:
             return False
         context = self._context
         context.send_voters(self.order)
+        # Members outside the committee get neither order again. They need a heartbeat to keep following this leader,
+        # and those that have not answered its mandate get that once more.
         is_candidate = isinstance(self.order, Prepare) and self._is_for_voters(self.order)
         if context.view.committee and not is_candidate:
             context.send_members(Heartbeat(self.order.slot, self.order.ballot, 0, wants_reports=False))
@@ -154,6 +160,7 @@ class LeaderBroadcast:
         paxos = self._context.paxos
         number = self.number if self.number > self._first else 0
         heartbeat = Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down)
+        # In a large mesh, a message to all is costly, so only the voters get a heartbeat that follows one closely.
         if context.now < self._spread_at + context.mesh.rules.broadcast_gap * context.setup.heartbeat_s:
             context.send_voters(heartbeat)
         else:
@@ -197,9 +204,9 @@ class PauseReason(enum.Enum):
     STAGE_MISSING = "stage missing"
     """No reachable member holds the parameters of some stage."""
     OWN_LINK = "own link"
-    """Nearly all contributors have fallen silent at once."""
+    """Nearly all contributors have fallen silent at once, so the leader's own link is the likely cause."""
     NO_CARD = "no GPU"
-    """A stage has only holders, and is too large for their processors."""
+    """A stage of an open run has only members that keep its state on a CPU, and is too large to compute there."""
     NO_CORPUS = "no corpus"
     NO_ROUTE = "no route"
     """Activations cannot pass through all stages, as members cannot reach each other."""
@@ -276,7 +283,10 @@ class LedSlot:
 
     @property
     def halts(self) -> bool:
-        """Whether the run stops without another commit. Complete local steps are committed first, if they can be."""
+        """Whether the run is being stopped, and makes no further commit.
+
+        The complete steps of a round of local steps are committed first, unless time is up or the stages cannot work.
+        """
         context = self.context
         reports = self.member_reports
         if not context.peers.stopping:
@@ -288,7 +298,10 @@ class LedSlot:
 
     @property
     def saves_for_leaver(self) -> bool:
-        """Whether the step is given up for a last replica whose node goes. Complete local steps are committed first."""
+        """Whether the step is given up to save the run, because a stage's last replica is about to lose its node.
+
+        The complete steps of a round of local steps are committed first.
+        """
         context = self.context
         if not awaits_save(context, self.admission_queue, self.member_reports) or self.planner.round.losses:
             return False
@@ -296,7 +309,7 @@ class LedSlot:
 
     @property
     def is_spent(self) -> bool:
-        """Whether work on this step would be lost with a member."""
+        """Whether work on this step has begun, so that a member which left or moved now would take some of it along."""
         if self.paused is not None and self.context.absence.drops_paused_work:
             return False
         return self.planner.planned or bool(self.member_reports.counted.ever_counted)
@@ -361,9 +374,11 @@ class LedSlot:
         return True
 
     def _commits_first(self) -> bool:
-        """Whether changes wait for the next slot, because voters may have refused them to an earlier leader.
+        """Whether this leader puts off changes of view until the next slot, and commits the step first.
 
-        A liar can tell each leader something that no voter knows, for example that it leaves.
+        That applies to a leader that has replaced another one, if voters may lie. A liar can tell each leader something
+        that no voter knows, for example that it leaves, so the voters may have refused that very change before. A
+        change is not put off if it removes a proven liar, or if the step cannot be computed without it.
         """
         context = self.context
         reports = self.member_reports
@@ -379,10 +394,11 @@ class LedSlot:
         return self._unendorsed_heartbeats >= STEP_DOWN_HEARTBEATS + context.view.turns(context.paxos.promised)
 
     def should_step_down(self) -> bool:
-        """Whether another member should try to lead; asked with every heartbeat.
+        """Whether another member should try to lead. `Leader` asks with every heartbeat.
 
-        That is so when this leader has been stuck for a while, and another member reaches one that it misses or
-        has the store that it lacks, or when voters refuse its proposal: a ballot cannot have another one.
+        That is so if voters refuse this leader's proposal, since a ballot cannot have a second one. It is also so after
+        `STEP_DOWN_HEARTBEATS` of a pause or without a quorum, if another leader may do better: it has the checkpoint
+        store that a rollback needs, it reaches a member that this leader misses, or `_needs_a_voter_ahead`.
         """
         context = self.context
         proposer = self.context.paxos.proposer
@@ -393,7 +409,7 @@ class LedSlot:
                 return True
         paused = self.paused is not None and self.paused.reason.is_fault
         if self.paused is not None and self.paused.reason is PauseReason.OWN_LINK:
-            paused = False  # a successor would know nothing of the silence, and remove them all
+            paused = False  # a successor would not know the cause, and would remove all silent contributors
         stuck = paused or not context.has_quorum
         self._stuck_heartbeats = self._stuck_heartbeats + 1 if stuck else 0
         if self._stuck_heartbeats < STEP_DOWN_HEARTBEATS:
@@ -406,9 +422,9 @@ class LedSlot:
     def _needs_a_voter_ahead(self) -> bool:
         """Whether the pause may be for a voter that has promised a higher ballot, as a leader does after a restart.
 
-        It can never follow this leader, so the others have to catch up with it. A liar gains nothing by claiming that
-        for a missing stage, which already waits for each reachable replica that does not report, or in an election
-        that lacks a quorum without its vote.
+        That voter can never follow this leader, so the other members have to move on to a higher ballot. A liar gains
+        nothing by claiming such a promise: a missing stage already waits for each reachable replica that does not
+        report, and an election counts here only if it lacks a quorum without that vote.
         """
         context = self.context
         reports = self.member_reports

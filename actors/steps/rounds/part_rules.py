@@ -63,7 +63,16 @@ class Replica(Protocol):
 
 
 class PartRules(Part, ABC):
-    """A `ReplicaRound` calls these for each attempt, in this order. It passes on `decided` and `shards_lost`."""
+    """The rules of one kind of round. `ReplicaRound` also passes on the hooks `decided` and `shards_lost`.
+
+    For each attempt at an average, it calls:
+
+        cut_for ─> all_reduce ─> for each slice that leaves: outgoing
+                              ─> for each that arrives: heard ─> takes ─> measurement ─> refusal_of_slice ─> took
+            ─> refusal ─> stop ─> finish
+
+    A docstring that states an occurrence ("A slice has come") is that of a notification, which does nothing by default.
+    """
 
     lone_replica_keeps_gradient: ClassVar[bool]
     """Whether a stage's only replica need not take its gradient out of the shards."""

@@ -51,7 +51,10 @@ def _is_timeline(timeline: StepTimeline | None) -> bool:
 
 
 def is_round(context: StepContext, record: CommitRecord) -> bool:
-    """Whether a record has local steps exactly if the current step begins a round of them, and they are consistent."""
+    """Whether a record has `local_steps` exactly if the current step begins a round of local steps.
+
+    The round's losses, learning rates and microbatches must then be consistent with each other and with the settings.
+    """
     setup = context.setup
     local = record.local_steps
     if local is None or not context.is_local(context.step):
@@ -71,6 +74,7 @@ def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool
 
 
 def _names_workers(context: StepContext, record: CommitRecord, local: LocalSteps) -> bool:
+    """Whether the round's work, as bitmaps or packed, names exactly the members in `record.stages`."""
     if local.packed is None:
         return local.counted.keys() == record.stages.keys()
     names_all = not local.counted and set(local.packed.names) == record.stages.keys()

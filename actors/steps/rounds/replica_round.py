@@ -6,6 +6,19 @@ adds the leader's orders, the timeouts, and slices that arrive early.
 
 Over slow links an average takes long, so it need not start from zero after a loss. The leader then names an `Attempt`,
 and the next attempt keeps the leading chunks that are already *final*.
+
+The calls of one average, here called a *round*, come in this order:
+
+    begin ─> the shards export ─> exported ─> _sum_more: send the own slices, a few chunks in each event
+    slice ─> _take ─> _admit ─> _add ─> _added: send the sums ─> _complete: keep the average ─> finish
+
+These situations differ from that:
+
+- A stage's only replica leaves the gradient on its devices, as a `KeptGradient`, unless a joiner may need it.
+- With `averaging.bits` below 32, chunks travel quantised, as bytes that are called *codes*.
+- After replicas have reported different averages, the order is *signed*: the owner of each chunk signs its sum.
+- In a large stage, chunks are added along a tree, the *grid*, and so take several hops.
+- With direct links, the subclass `DirectRound` lets the devices add the gradients, and falls back on this class.
 """
 
 from __future__ import annotations
@@ -68,14 +81,14 @@ Order = tuple[int, int, int]
 
 
 class ReplicaRound(Part):
-    """This replica's part in the all-reduce of its stage's gradient. Here, a round is one attempt at that.
+    """This replica's part in the all-reduce of its stage's gradient. Here, a round is one try at that.
 
     `PlanFollower` calls `begin` at the leader's order, `exported` when the shards have handed out the gradient, and
     `slice` for each message of another replica. A new order ends the round before it. Slices of an earlier round are
     ignored, and those of a later one wait. If slices are missing for too long, the leader is told whose they are.
 
-    The sums, hashes and copies of large chunks are `Offload` effects. The window bounds how many there are for the
-    own chunks, and the memory of a link those for a peer's slices.
+    The sums, hashes and copies of large chunks are `Offload` effects. Their number is bounded: for the own chunks by
+    the all-reduce's window, and for a peer's slices by the memory of its link.
 
     If the order names an `Attempt`, the round goes on through plans and changes of view, and a later order can keep its
     first chunks; see `StageAttempts`.
@@ -85,7 +98,7 @@ class ReplicaRound(Part):
 
     Args:
         context: shared state.
-        none_behind: called before an export if all replicas of the stage take part in its round.
+        none_behind: called before an export if no replica of the stage is left out, so none needs the last average.
         kinds: the run's kinds of round; by default only exact ones.
     """
 
@@ -122,6 +135,7 @@ class ReplicaRound(Part):
         self._culprits: tuple[str, ...] = ()
         """The replicas that have spoilt that attempt. The leader hears of them only while its order is the newest."""
         self._follows_attempt = False
+        """Whether an earlier attempt of this step came before, whose slices may still occupy the uplinks."""
         self._is_attempt_done = False
         self._final: tuple[Chunk, ...] = ()
         """The attempt's final chunks, kept here between one all-reduce and the next."""
@@ -245,7 +259,10 @@ class ReplicaRound(Part):
 
     @property
     def _final_count(self) -> int:
-        """How many chunks another attempt may keep. A short average begins anew, so its record tells all about it."""
+        """How many leading chunks another attempt may keep; 0 if this average is too short to be worth resuming.
+
+        A short average begins anew, so that the commit's record describes all of it.
+        """
         reduce = self._reduce
         if reduce is None or self._attempt is None:
             return len(self._final)
@@ -265,7 +282,7 @@ class ReplicaRound(Part):
         return self._attempt.order if self._attempt else (order.slot, order.ballot, order.number)
 
     def _go_on(self, order: StartAveraging) -> None:
-        """Follow an order that names the newest attempt again."""
+        """Follow an order that names the newest attempt again: continue it, or let its finished average be reported."""
         # The attempt has ended here without a result, so the leader has to order a new one.
         if self.order is None and not self._is_attempt_done:
             self._report_stall(order, self._culprits)
@@ -344,7 +361,7 @@ class ReplicaRound(Part):
         return PartRounding(cut_for, self._rules.rounding_key(order), format_.card_bytes)
 
     def _outsiders(self, group: Sequence[str]) -> list[str]:
-        """Return the participants outside the round that could ask for an average, to apply it later."""
+        """Return the reachable replicas and joiners outside `group` that may later ask for this average to catch up."""
         context = self._context
         others = context.peers.reachable - context.view.peers  # members serve the stage that they are assigned to
         others.update(
@@ -516,7 +533,8 @@ class ReplicaRound(Part):
         assert reduce is not None
         if self._signs and message.phase is AllReducePhase.GATHER and message.chunk not in self._sums:
             self._check_sum(reduce, peer, message)
-        if not reduce.spoilt_by:  # else those who get it from here would blame this replica
+        # A spoilt sum is not passed on, since its receivers would blame this replica.
+        if not reduce.spoilt_by:
             self._send(slices)
         self._context.timeouts.restart(self._context.now, ("reduce",))
         self._context.timeouts.cancel(("reduce_later",))

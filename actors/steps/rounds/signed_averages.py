@@ -4,6 +4,10 @@ Otherwise a leader could name an average that does not exist: the replicas of on
 Where replicas report different averages, signed sums prove who is wrong; see `consensus/evidence.py`. A commit's
 *holders* are the replicas that hold its averages. Each voter checks their signatures with `averages_error`, and the
 leader finds the replicas that are provably wrong with `disproved`.
+
+Two things are signed, both as a `SignedSum`. A replica's *statement* names its whole average, and goes to the voters
+with the proposal. A *signed sum* is that of one chunk, by the replica that has added it (its owner), and exists only in
+an average that is repeated after a mismatch.
 """
 
 from __future__ import annotations
@@ -93,9 +97,13 @@ def disproved(
     grid_of: Callable[[int], ReduceTree | None] = lambda replicas: None,
     seated: Callable[[Sequence[str], tuple[int, ...]], tuple[tuple[str, ...], ReduceTree | None]] | None = None,
 ) -> dict[str, str]:
-    """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority.
+    """Return replica -> reason, for those that the signed sums of an average prove wrong. It needs no majority.
 
-    `seated` returns the places and the grid of a group with these weights. Without it, `grid_of` gives the grid.
+    A replica is wrong if its report does not follow from signed sums while another one's does. An owner is wrong if two
+    such reports have different sums of its chunk.
+
+    The owners follow from the replicas' places, and in a large stage from their tree (grid). `seated` returns both for
+    a group with these weights. Without it, `grid_of` gives the grid.
     """
     reasons: dict[str, str] = {}
     for stage, group in order.groups.items():

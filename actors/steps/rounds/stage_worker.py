@@ -4,6 +4,11 @@ To *count* a microbatch is to add its gradient to the step's sum.
 
 The run's schedule decides the order of jobs, see `pipeline/schedules.py`. The origins, which have the data and start
 microbatches, bound how many are in flight, and thereby stashed. The kind of round decides on inner steps and credit.
+
+With local steps, a replica takes *inner* optimizer steps of its own, and microbatches are numbered through the round. A
+route has `holders` if it repeats a lost member's microbatch: only those replicas count it, and others merely compute.
+`watch` lets spot checks sign and verify the tensors. A replica's *receipt* is its signed confirmation of its own and
+its neighbours' work.
 """
 
 from __future__ import annotations

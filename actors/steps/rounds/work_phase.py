@@ -57,7 +57,11 @@ class BaseWorkPhase(Phase, ABC):
         return self.consider()
 
     def consider(self) -> LeaderPhase:
-        """Propose a view change if one is due; else pause if a stage cannot be served; else plan or average."""
+        """Go through the obstacles to the step, and act on the first one. If there is none, plan or average.
+
+        The order matters. A change of view comes before the stages are checked, since it may admit the replica that a
+        stage lacks. Excluded members are taken back before a stage counts as missing.
+        """
         context = self._context
         slot = self._slot
         if context.timeouts.is_running(("changes",)):
@@ -68,6 +72,7 @@ class BaseWorkPhase(Phase, ABC):
             return self.name
         if slot.halts:
             return self._halt()
+        # `_halts` pauses only in a club, for members that are being switched off.
         if self._halts.saves_first():
             return self.name
         if slot.propose_view_change(averaging=False):
@@ -82,6 +87,7 @@ class BaseWorkPhase(Phase, ABC):
             self._pause_for_save()
             return self.name
         reports = slot.member_reports
+        # The view stays as it is. Find out which members can work, and whether the run can begin with them.
         if readmitted := reports.readmit():
             slot.planner.planned = False
             slot.exclude_unreachable()
@@ -96,6 +102,7 @@ class BaseWorkPhase(Phase, ABC):
         if failure := slot.lost_stage.unusable_checkpoint(missing, reports):
             context.fail(failure.reason, damaged_checkpoint=failure.damaged_checkpoint)
             return self.name
+        # The run may have been ordered back to a checkpoint. That is a `Decision` as soon as it is possible.
         ordered = self._ordered_rollback.proposal(reports, slot.admission_queue)
         if isinstance(ordered, Decision):
             slot.proposal = ordered
@@ -103,6 +110,7 @@ class BaseWorkPhase(Phase, ABC):
         if ordered is not None and not missing:  # a further step would only be given up
             slot.pause(PauseReason.STARTING, silent=True)
             return self.name
+        # At the start, or after a rollback, wait for all replicas to load, so that the first plan uses them all.
         is_loading = context.step == context.setup.first_commit or (not missing and self._reloads())
         if is_loading and self._still_building():
             slot.pause(PauseReason.STARTING, silent=True)
@@ -110,6 +118,7 @@ class BaseWorkPhase(Phase, ABC):
             return self.name
         if missing:
             return self._missing(missing)
+        # All stages are served. Samples that give values which are not finite are skipped by a decision.
         if (skip := without_bad_microbatch(context)) is not None:
             slot.proposal = skip
             return LeaderPhase.VOTE
@@ -125,6 +134,7 @@ class BaseWorkPhase(Phase, ABC):
             slot.pause(PauseReason.NO_CARD, f"stage {stages} has no GPU, and is too large for its holders' processors")
             context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
             return self.name
+        # A live source has yet to deliver the step's samples.
         if not context.has_rows:
             if slot.paused is not None and slot.paused.reason.is_fault:
                 slot.resume()  # users hear that the fault is over
@@ -134,7 +144,7 @@ class BaseWorkPhase(Phase, ABC):
         return self._advance()
 
     def _awaited_stages(self) -> list[int]:
-        """Return the stages that need a GPU before anything can be done."""
+        """Return the stages that need a GPU before anything can be done. Only an open run has any."""
         return []
 
     def _halt(self) -> LeaderPhase:
@@ -150,7 +160,10 @@ class BaseWorkPhase(Phase, ABC):
         return self.name
 
     def _saves_before_retry(self) -> bool:
-        """Pause for a checkpoint before a step that has cost shards their state, as it may now cost the last ones."""
+        """Pause for a checkpoint before a step is tried again whose exception has cost shards their state.
+
+        The retry may cost the last replicas theirs. Return whether the step has to wait.
+        """
         context = self._context
         saver = self._checkpoint_saver
         if context.step not in context.saved.before_retry or saver.settled:
@@ -211,9 +224,11 @@ class BaseWorkPhase(Phase, ABC):
         """Plan what is due, or begin to average. It is called only if all stages are served."""
 
     def _best_is_saved(self) -> bool:
-        """Whether the step need not wait for the checkpoint with the best loss so far, or for the last, which names it.
+        """Whether the step may go on, in a run that keeps the checkpoint with the best validation loss.
 
-        Without the wait, a later checkpoint could take the place of the best one before that is complete.
+        If this step's loss is the best so far, the step waits for the checkpoint of its commit. Otherwise a later
+        checkpoint could take the place of the best one before that is complete. The closing step waits, too, since the
+        last checkpoint names the best one. The writers learn the loss from `Validated`.
         """
         context = self._context
         setup = self._context.setup
