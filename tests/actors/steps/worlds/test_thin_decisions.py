@@ -10,8 +10,8 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.messages import Decided
-from actors.steps.member import decision_transfer
-from actors.steps.recovery import chunk_fetch, provider
+from actors.steps.member import decision_transfer, roster_transfer
+from actors.steps.recovery import download, provider
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
 from actors.steps.shared import effects, events
 from tests.worlds.committee.seeds import CommitteeWorld
@@ -32,7 +32,7 @@ def with_newcomer(meddle=None) -> CommitteeWorld:
 
 
 def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(monkeypatch) -> None:
-    for module in (chunk_fetch, decision_transfer):
+    for module in (download, roster_transfer):
         monkeypatch.setattr(module, "PAGE_BYTES", 100)
     pages, details, lies = Counter[str](), Counter[bool](), []
 
