@@ -115,7 +115,7 @@ ray.init(address=sys.argv[1], namespace="tessera", log_to_driver=False, logging_
 from ray.util import list_named_actors
 names = [a["name"] for a in list_named_actors(all_namespaces=True) if f"/{sys.argv[2]}/" in a["name"]]
 from tests.sharding.support.audit import constructed_elements
-audit = lambda actor: {"held": actor._engine.inventory(), "constructed": constructed_elements()}
+audit = lambda actor: {"held": actor._process._engine.inventory(), "constructed": constructed_elements()}
 shards = [ray.get_actor(name) for name in names if name.count("/") == 4]
 print(json.dumps({"shards": ray.get([shard.__ray_call__.remote(audit) for shard in shards], timeout=120)}))
 """
@@ -124,7 +124,8 @@ print(json.dumps({"shards": ray.get([shard.__ray_call__.remote(audit) for shard 
 def assert_own_stage_only(cluster: Cluster, run_id: str) -> None:
     """Check which parameters the shard processes have ever created."""
     command = [*FORKED, "-c", AUDIT, cluster.address, run_id]
-    done = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
     shards = json.loads(done.stdout[done.stdout.index("{") :])["shards"]
     assert len(shards) == 2
     held: list[str] = []
