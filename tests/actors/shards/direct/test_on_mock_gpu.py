@@ -22,6 +22,7 @@ from actors.steps.shared.endpoints import Endpoint
 from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
+from sharding.engine.accumulator import sum_of_squares
 from sharding.engine.engine import StageEngine
 from sharding.engine.spec import EngineSpec
 from sharding.plan.partition import trained_parameters
@@ -53,6 +54,7 @@ class Rank:
         engine = StageEngine(EngineSpec(**Sections.taken_from(spec), **place))
         endpoint = Endpoint(1 + self.stage * replicas + self.replica, (), b"secret")
         self.direct = start_links(spec, self.rank, engine, endpoint, "")
+        self.engine = engine
         self.shard = Shard(spec, self.rank, engine, self.direct)
         self.parameters = trained_parameters(spec.model, spec.stage) / spec.local.world_size
         self.replicas = tuple(name_of(self.stage, replica) for replica in range(replicas))
@@ -101,7 +103,9 @@ class Rank:
             self.microbatch(step, index)
         is_alone = len(self.replicas) == 1
         self.shard.execute(effects.ExportGradient(step, step + 1, alone=is_alone, stays=not is_alone))
-        if not is_alone:
+        if is_alone:  # ranks with slices put them together only for a reader; the plan counts that apart from links
+            sum_of_squares(self.engine.kept_gradient)
+        else:
             averaged = self.shard.execute(effects.AverageGradient(step, step + 1, (step,), self.replicas))
             assert combine(self.meet(averaged)[self.name]).failure is None
         self.shard.execute(effects.ApplyUpdate(step, KeptGradient(step + 1, 1.0), 1.0))
