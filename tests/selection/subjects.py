@@ -81,7 +81,9 @@ class Closeness(IntEnum):
     IMPORTED = 1
     """It or one of its helpers imports the changed file."""
     FOLDER = 2
-    """It mirrors the changed file's folder, or has it among its `SUBJECTS`."""
+    """It mirrors the changed file's folder."""
+    AREA = 3
+    """It mirrors a folder above that, or has the changed file among its `SUBJECTS`."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +92,8 @@ class Covered:
 
     own: frozenset[str]
     imported: frozenset[str]
+    folder: str
+    """The folder of the sources that it mirrors, with a slash; empty if there is none."""
     patterns: tuple[str, ...]
     """Each matches the beginning of a path."""
 
@@ -100,8 +104,10 @@ class Covered:
             return Closeness.OWN
         if paths & self.imported:
             return Closeness.IMPORTED
-        if any(fnmatch(path, f"{pattern}*") for pattern in self.patterns for path in paths):
+        if any(f"{path.rpartition('/')[0]}/" == self.folder for path in paths):
             return Closeness.FOLDER
+        if any(fnmatch(path, f"{pattern}*") for pattern in self.patterns for path in paths):
+            return Closeness.AREA
         return None
 
 
@@ -111,11 +117,12 @@ def covered_by(root: Path, file: str) -> Covered:
     namesake = inside.with_name(inside.name.removeprefix("test_"))
     patterns = [subject for tests, subjects in SUBJECTS.items() if fnmatch(str(inside), tests) for subject in subjects]
     # Tests may have a folder that the sources lack, such as `worlds`. They then mirror the one above it.
-    mirrored = [folder for folder in inside.parents[:-1] if (root / folder).is_dir()]
+    mirrored = next((f"{folder}/" for folder in inside.parents[:-1] if (root / folder).is_dir()), "")
     if mirrored:
-        patterns.append(f"{mirrored[0]}/")
+        patterns.append(mirrored)
     conftests = {f"{folder}/conftest.py" for folder in PurePosixPath(file).parents[:-2]}
-    return Covered(frozenset({file, str(namesake)}), frozenset(_reached(root, file) | conftests), tuple(patterns))
+    imported = frozenset(_reached(root, file) | conftests)
+    return Covered(frozenset({file, str(namesake)}), imported, mirrored, tuple(patterns))
 
 
 def _reached(root: Path, file: str) -> set[str]:

@@ -70,7 +70,7 @@ def test_a_merge_changes_all_that_its_branch_has_changed_however_long_ago(root):
         ("sharding/config.py", Closeness.IMPORTED),
         ("tests/actors/conftest.py", Closeness.IMPORTED),
         ("actors/keeping/choice.py", Closeness.FOLDER),
-        ("actors/keeping/deeper/choice.py", Closeness.FOLDER),
+        ("actors/keeping/deeper/choice.py", Closeness.AREA),
         ("actors/faults/log.py", None),
         ("checkpoint/format.py", None),
     ],
@@ -97,8 +97,8 @@ def test_the_newest_change_comes_first_and_within_it_the_closest_test(tmp_path):
 def test_a_change_to_a_club_runs_its_journeys_and_one_to_the_core_its_worlds():
     journey = covered_by(ROOT, "tests/system/commands/test_club.py")
     worlds = covered_by(ROOT, "tests/actors/steps/worlds/test_worlds.py")
-    assert journey.closeness(["orchestrator/club/life/any.py"]) is Closeness.FOLDER
-    assert worlds.closeness(["actors/steps/rounds/any.py"]) is Closeness.FOLDER
+    assert journey.closeness(["orchestrator/club/life/any.py"]) is Closeness.AREA
+    assert worlds.closeness(["actors/steps/rounds/any.py"]) is Closeness.AREA
     assert worlds.closeness(["orchestrator/club/life/any.py"]) is None
 
 

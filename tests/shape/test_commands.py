@@ -1,4 +1,4 @@
-"""Every command has a test in `commands/`, which runs it to its end."""
+"""Every command has a test in `tests/system/commands/`, which runs it to its end."""
 
 from __future__ import annotations
 
