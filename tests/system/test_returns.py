@@ -35,11 +35,11 @@ SETTINGS = [
 
 
 def test_a_run_continues_from_local_snapshots_after_all_processes_are_killed(cluster: Cluster, tmp_path: Path) -> None:
-    """Votes, snapshots and addresses are on the local disks. An incomplete checkpoint is not used."""
+    """Votes, snapshots and addresses are on the local disks. The snapshots are newer than the last checkpoint."""
     bench = cluster.bench
     settings = [*SETTINGS, "layout.replicas=1", "train.steps=16", "codec.name=quantized"]
     reference = cluster.reference(*settings, run_id="returns-plain")
-    saving = [f"checkpoint.url={tmp_path}", "checkpoint.interval=3", "checkpoint.keep_last=9"]
+    saving = [f"checkpoint.url={tmp_path}", "checkpoint.interval=6", "checkpoint.keep_last=9"]
     running = bench.start("simulate", [*settings, *saving], "returns")
     wait_for(lambda: committed(bench.folder, "returns") >= 9, "step 9", of=running)
     for process in bench.actors():
