@@ -20,7 +20,7 @@ import pytest
 
 from benchmarks.testbed.cluster import BenchCluster
 from benchmarks.testbed.verify import find_problems
-from tests.system.conftest import HANGS_S, Cluster, committed, wait_for
+from tests.system.conftest import HANGS_S, Cluster, committed, committed_steps, wait_for
 from tests.system.runs import EXACT, details, event_fields, good
 
 pytestmark = pytest.mark.system
@@ -93,7 +93,10 @@ def after(bench: BenchCluster, run_id: str, steps: int, what: Callable[[], None]
 
 
 def test_participants_leave_on_sigterm_and_on_a_preemption_notice(cluster: Cluster, metadata: str) -> None:
-    """All participants get the notice. One of each stage leaves; the last ones stay because the run needs them."""
+    """All participants get the notice. One of each stage leaves; the last ones stay because the run needs them.
+
+    A driver that replaces participants would move the run to other nodes instead. With a scheduled fault, it does not.
+    """
     bench = cluster.bench
     settings = [*SETTINGS, "layout.replicas=2", "train.steps=44"]
     reference = cluster.reference(*settings, run_id="spot-plain")
@@ -102,10 +105,18 @@ def test_participants_leave_on_sigterm_and_on_a_preemption_notice(cluster: Clust
         pid = next(one.pid for one in bench.actors() if "MeshActor" in one.cmdline()[0])
         os.kill(pid, signal.SIGTERM)
 
-    after(bench, "spot", 6, term)
-    after(bench, "spot", 20, Metadata.notice.set)
+    def term_and_then_notice() -> None:
+        term()
+
+        def has_left() -> bool:  # it waits some seconds for a signal to the driver
+            return len(committed_steps(bench.folder, "spot")[-1]["stages"]) == 3
+
+        wait_for(has_left, "a step of three participants")
+        Metadata.notice.set()
+
+    after(bench, "spot", 6, term_and_then_notice)
     cloud = ["mesh.preemption_notice=gcp", f"mesh.preemption_url={metadata}"]
-    report = bench.run("simulate", [*settings, *cloud], "spot", HANGS_S)
+    report = bench.run("simulate", [*settings, *cloud, "faults=[slow stage-0 x2 1s at step 1]"], "spot", HANGS_S)
     assert find_problems(report, reference, 44, 4) == []
     sizes = [len(step["stages"]) for step in report["steps"]]
     assert sizes[0] == 4 and 3 in sizes
